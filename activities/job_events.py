@@ -17,8 +17,8 @@ from runlane.bridge.events import (
 )
 from runlane.bridge.events.payloads import scanning
 from runlane.core import names
-from runlane.registry.jobs.finalization import FinalizedAttempt, OpenAttempt
 from runlane.registry.lifecycle.states import JobVerb
+from runlane.registry.scan_jobs.finalization import FinalizedAttempt, OpenAttempt
 
 _JOB = EVENT_CATALOG.job
 JobPayloadT = TypeVar("JobPayloadT", bound=scanning.JobPayload)

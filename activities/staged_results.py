@@ -17,7 +17,7 @@ import orjson
 
 from runlane.clients.storage import CorruptObject, Storage
 from runlane.inventory.merging.observations import LazyRecords
-from runlane.registry.jobs.finalization import MAX_PARTIAL_CHARS, OpenAttempt, StagedBody
+from runlane.registry.scan_jobs.finalization import MAX_PARTIAL_CHARS, OpenAttempt, StagedBody
 from runlane.scanning.tools import Category, ParsedRecords, Record, parse_records
 from runlane.scanning.tools.outcomes import Outcome, sum_rejections
 from runlane.scanning.tools.staged import RECORDS_PER_CHUNK, chunk_spans, line_spans

@@ -40,8 +40,8 @@ from runlane.knowledge.feeds import service as feeds
 from runlane.maintenance import compaction, purge, recovery, retention, thin_runs, workers, workflow_health
 from runlane.maintenance.model import SWEEPS, SweepConfig, SweepCounts, SweepPart
 from runlane.registry.automation import firings
-from runlane.registry.jobs import finalization, staging
-from runlane.registry.jobs.finalization import BatchEnding
+from runlane.registry.scan_jobs import finalization, staging
+from runlane.registry.scan_jobs.finalization import BatchEnding
 from runlane.registry.scans import rescans
 from runlane.work import sweeps, triggers
 

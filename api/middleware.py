@@ -20,7 +20,7 @@ from runlane.core import names
 from runlane.core.errors import Refused, TooLarge
 from runlane.inventory.sources.model import MAX_FILE_BYTES
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES
-from runlane_sdk.json_limits import MAX_REQUEST_BYTES
+from runlane_sdk._values.json_limits import MAX_REQUEST_BYTES
 
 MAX_BODY_BYTES: Final = MAX_REQUEST_BYTES
 """The size limit of a request body, except on the routes for uploads."""

@@ -26,7 +26,7 @@ from runlane.core.errors import Conflict, Invalid, RateLimited, Refused, Runlane
 from runlane.core.redaction.scrub import scrub_excerpt
 from runlane.db.errors import DRIVER_ERRORS, is_missing_reference, is_unavailable
 from runlane.db.idempotency import RequestInFlight
-from runlane_sdk.validation import describe_problem
+from runlane_sdk._values.validation import describe_problem
 
 MEDIA_TYPE: Final = "application/problem+json"
 RETRY_AFTER_S: Final = 1

@@ -16,9 +16,9 @@ from pydantic import (
 )
 
 from runlane.inventory.scopes import name_scope
-from runlane_sdk.definitions.inputs import check_input_size
+from runlane_sdk._engine.definitions.inputs import check_input_size
+from runlane_sdk._values.json_limits import check_complexity, find_unstorable
 from runlane_sdk.event_filter import MAX_TYPES, EventFilter, MinSeverity, TypePattern
-from runlane_sdk.json_limits import check_complexity, find_unstorable
 from runlane_sdk.scope import Entries, Scope
 
 if TYPE_CHECKING:

@@ -18,8 +18,8 @@ from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance import recovery, workers
 from runlane.maintenance.migrate import seed_tools, upgrade
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs import finalization
-from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
+from runlane.registry.scan_jobs import finalization
+from runlane.registry.scan_jobs.claims import ClaimRequest, claim_jobs
 
 MAX_RATIO: Final = 1.2
 """The limit for the ratio of buffers with and without finished jobs."""

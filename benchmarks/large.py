@@ -27,8 +27,8 @@ from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.maintenance.invariants import check
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.claims import ClaimRequest, claim_jobs
 from runlane.scanning.worker.confinement import marked_processes
 
 JOBS: Final = 100_000

@@ -41,11 +41,11 @@ from runlane.db.connection import Connection, open_connection, open_pool
 from runlane.inventory.merging.assets import ensure_primary_assets
 from runlane.local.embedded.supervisor import Stack
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs.claims import ClaimedJobRow, ClaimRequest, claim_jobs
-from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
-from runlane.registry.jobs.staging import JobOutcome, ObjectRef, ResultSubmission, stage_results
 from runlane.registry.runs.service import RunOwner
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.claims import ClaimedJobRow, ClaimRequest, claim_jobs
+from runlane.registry.scan_jobs.dispatch import DispatchRequest, next_batches
+from runlane.registry.scan_jobs.staging import JobOutcome, ObjectRef, ResultSubmission, stage_results
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import Outcome

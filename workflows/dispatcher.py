@@ -26,9 +26,9 @@ with workflow.unsafe.imports_passed_through():
     from activities.runs import BatchView, NextBatchesResult, RunActivities
     from runlane.core import names
     from runlane.registry.inspection.job_counts import describe_jobs
-    from runlane.registry.jobs.dispatch import LOCKED_RECHECK_S, DispatchRequest, StepBacklog
-    from runlane.registry.jobs.finalization import BatchEnding
     from runlane.registry.lifecycle import states
+    from runlane.registry.scan_jobs.dispatch import LOCKED_RECHECK_S, DispatchRequest, StepBacklog
+    from runlane.registry.scan_jobs.finalization import BatchEnding
     from runlane.scanning.protocol import BatchInput, BatchResult
 
 # Not passed through, so that the sandbox also checks this module for determinism.

@@ -10,7 +10,7 @@ with workflow.unsafe.imports_passed_through():
     from runlane.registry.inspection.job_counts import RETRIED, JobCount, describe_step, sum_counts
     from runlane.registry.lifecycle.blocked_reasons import BlockedReason, join_reasons
     from runlane.registry.lifecycle.states import StepStatus
-    from runlane_sdk.step_graph import Step
+    from runlane_sdk._engine.step_graph import Step
 
 MAX_SUMMARY_CHARS: Final = 200
 

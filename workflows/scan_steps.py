@@ -19,10 +19,10 @@ with workflow.unsafe.imports_passed_through():
         ShardRef,
     )
     from runlane.core import names
-    from runlane.registry.jobs.finalization import BatchEnding
     from runlane.registry.lifecycle.blocked_reasons import BlockedReason
     from runlane.registry.lifecycle.states import StepStatus
-    from runlane_sdk.step_graph import Step
+    from runlane.registry.scan_jobs.finalization import BatchEnding
+    from runlane_sdk._engine.step_graph import Step
     from workflows.shard import ShardInput, ShardResult, StepShard
 
 # Not passed through, so that the sandbox also checks these modules for determinism.

@@ -12,7 +12,7 @@ with workflow.unsafe.imports_passed_through():
     from activities.runs import RunActivities, RunRef
     from runlane.core import names
     from runlane.registry.inspection.job_counts import JobCount
-    from runlane.registry.jobs.finalization import BatchEnding
+    from runlane.registry.scan_jobs.finalization import BatchEnding
 
 # Not passed through, so that the sandbox also checks these modules for determinism.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):

@@ -17,8 +17,8 @@ from api.etags import etag
 from api.schemas import ReasonRequest, RequestModel
 from runlane.core.errors import Invalid
 from runlane.db.pagination import MAX_LIMIT
+from runlane_sdk._values.validation import describe_problem
 from runlane_sdk.scope import Scope
-from runlane_sdk.validation import describe_problem
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 Values: TypeAlias = Mapping[str, Sequence[str]]

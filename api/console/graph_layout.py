@@ -13,7 +13,7 @@ from api.console.components import Block, Link, Mono, Status
 from api.console.formatting import duration, elapsed, humanize
 from runlane.registry.inspection.queries import Step
 from runlane.registry.lifecycle.states import JOBS, JobStatus
-from runlane_sdk.step_graph import INVENTORY_SUBJECTS, WORKFLOW_TOOLS, Condition
+from runlane_sdk._engine.step_graph import INVENTORY_SUBJECTS, WORKFLOW_TOOLS, Condition
 
 MAX_FITTED_WIDTH: Final = 1_150
 """A graph up to this width shrinks to fit a laptop's screen, and stays readable. A wider one scrolls."""

@@ -17,7 +17,7 @@ from authlib.oauth2.claims import ClaimsOption
 from runlane.core.errors import RunlaneError, Unauthenticated, Unavailable
 from runlane.core.names import CONSOLE_PATH
 from runlane.settings import Settings
-from runlane_sdk.tls import ssl_context
+from runlane_sdk._transport.tls import ssl_context
 
 TIMEOUT_S: Final = 30
 CLOCK_SKEW_S: Final = 60

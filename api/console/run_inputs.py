@@ -12,8 +12,8 @@ from typing import Any, Final
 from api.console.formatting import humanize
 from api.console.forms import Field, invalid_fields
 from runlane.registry.definitions.model import Definition
-from runlane_sdk.definitions.inputs import MAX_INPUTS
-from runlane_sdk.json_limits import find_unstorable
+from runlane_sdk._engine.definitions.inputs import MAX_INPUTS
+from runlane_sdk._values.json_limits import find_unstorable
 
 Schema = Mapping[str, Any]
 

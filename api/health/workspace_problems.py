@@ -33,7 +33,7 @@ from runlane.work.kinds import SYNC_SOURCE
 from runlane.work.states import has_paused_run_sql, is_held_sql, runnable_sql, running_sql
 from runlane.work.triggers import find_overrunning
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET, WorkflowTool
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
 MIN_FAILURES: Final = 3
 """Failures in a row, for work whose input varies. A single one may be due to its input."""

@@ -13,7 +13,7 @@ from runlane.alerts.integrations import secrets as integration_secrets
 from runlane.core.errors import Conflict, NotFound
 from runlane.workspaces import second_factors, secrets
 from runlane.workspaces.secrets import Secret
-from runlane_sdk.secret_refs import MAX_SECRET_NAME
+from runlane_sdk._engine.secret_refs import MAX_SECRET_NAME
 
 router = create_router("secrets")
 

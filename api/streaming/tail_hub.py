@@ -20,7 +20,7 @@ from runlane.core.backoff import pause
 from runlane.core.errors import Conflict, Unavailable
 from runlane.db.connection import Pool
 from runlane.db.listener import listen_forever
-from runlane.registry.jobs import logs
+from runlane.registry.scan_jobs import logs
 
 MAX_SUBSCRIBERS: Final = 100
 """Maximum subscribers per process. Each holds an HTTP connection."""

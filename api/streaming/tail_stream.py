@@ -13,9 +13,9 @@ from api.dependencies import JobReader
 from api.streaming.tail_hub import OutputChunk, TailSubscriber
 from runlane.core.errors import NotFound
 from runlane.db.crud import require_found
-from runlane.registry.jobs import logs
-from runlane.registry.jobs.logs import TailedJob
 from runlane.registry.lifecycle.states import JOBS, JobStatus
+from runlane.registry.scan_jobs import logs
+from runlane.registry.scan_jobs.logs import TailedJob
 
 POLL_INTERVAL_S: Final = 2.0
 RENEW_INTERVAL_S: Final = 5.0

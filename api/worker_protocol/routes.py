@@ -45,12 +45,12 @@ from runlane.knowledge.feeds import service as feed_service
 from runlane.registry.fleet import credentials
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import DispatchContext, Refusal, Worker, WorkerProcess
-from runlane.registry.jobs import claims, logs, staging
-from runlane.registry.jobs.claims import attach_secrets
+from runlane.registry.scan_jobs import claims, logs, staging
+from runlane.registry.scan_jobs.claims import attach_secrets
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools.finding_identity import derive_digest_key
 from runlane.workspaces.api_keys import Permission, Principal, expire_if_single_use, lock_caller
-from runlane_sdk.validation import MAX_LISTABLE_ERRORS
+from runlane_sdk._values.validation import MAX_LISTABLE_ERRORS
 
 HEARTBEAT_S: Final = 5.0
 """Interval between worker heartbeats, which bounds the delay caused by a lost cancellation message."""

@@ -13,8 +13,8 @@ from runlane.clients.storage import MAX_OBJECT_BYTES
 from runlane.core import names
 from runlane.core.json_values import clean_text, sanitize_json
 from runlane.registry.fleet import service as fleet_service
-from runlane.registry.jobs import staging
 from runlane.registry.lifecycle.states import MAX_CLAIM_SIZE
+from runlane.registry.scan_jobs import staging
 from runlane.scanning.catalog import TOOLSETS
 from runlane.scanning.protocol import MAX_BULK_REQUESTS
 from runlane.scanning.tools import Category

@@ -20,9 +20,17 @@ from runlane.core.errors import Invalid
 from runlane.core.files import write_private
 from runlane.core.hosts import parse_range
 from runlane.core.names import CONSOLE_PATH
-from runlane_sdk import rest
+from runlane_sdk._transport import rest
+from runlane_sdk._transport.rest import (
+    PROFILE_FILE,
+    ClientProfile,
+    Json,
+    Query,
+    RestClient,
+    parse_sse,
+    state_dir,
+)
 from runlane_sdk.errors import ApiError, NotConfigured
-from runlane_sdk.rest import PROFILE_FILE, ClientProfile, Json, Query, RestClient, parse_sse, state_dir
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter

@@ -20,7 +20,7 @@ from runlane.knowledge.feeds.model import FEEDS
 from runlane.local.embedded.urls import adopt_running_stack
 from runlane.settings import Settings
 from runlane.telemetry.logs import configure
-from runlane_sdk.rest import state_dir
+from runlane_sdk._transport.rest import state_dir
 
 POLL_S: Final = 0.5
 PROGRESS_EVERY_S: Final = 10.0

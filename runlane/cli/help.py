@@ -166,7 +166,7 @@ class RootGroup(TyperGroup):
             return super().invoke(ctx)
         except UsageError as error:
             if isinstance(error, BadParameter) and error.param and hasattr(error.__cause__, "errors"):
-                from runlane_sdk.validation import describe_problem
+                from runlane_sdk._values.validation import describe_problem
 
                 item = error.__cause__.errors()[0]  # type: ignore[union-attr]
                 message = (

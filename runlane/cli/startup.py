@@ -238,7 +238,7 @@ async def _check_api(settings: Settings) -> str | None:
         return None
     import httpx2
 
-    from runlane_sdk.tls import ssl_context
+    from runlane_sdk._transport.tls import ssl_context
 
     proxy = find_proxy(settings.api_url)
     try:

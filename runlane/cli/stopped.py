@@ -3,7 +3,7 @@
 import os
 
 from runlane.cli.errors import Cause, CommandError, ExitCode
-from runlane_sdk.rest import STATE_FILE, state_dir
+from runlane_sdk._transport.rest import STATE_FILE, state_dir
 
 
 def refuse_if_stopped() -> None:

@@ -21,7 +21,7 @@ from runlane.cli.errors import ExitCode
 from runlane.cli.output import escape_controls, note, print_json
 from runlane.cli.reports import describe_results, describe_summary, list_causes
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
-from runlane_sdk.step_graph import WORKFLOW_TOOLS, WorkflowTool
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, WorkflowTool
 
 POLL_S: Final = 0.4
 _MAX_POLL_S: Final = 5.0

@@ -32,7 +32,7 @@ from runlane.clients.egress_policy import (
 from runlane.core.addresses import parse_address
 from runlane.core.errors import Invalid
 from runlane.core.proxies import Proxy, find_proxy, join_host_port, matches_host
-from runlane_sdk.tls import create_ssl_context, ssl_context
+from runlane_sdk._transport.tls import create_ssl_context, ssl_context
 
 Resolve: TypeAlias = Callable[[str, int], Awaitable[Sequence[str]]]
 """A resolver that returns a host's addresses in the order to try them."""

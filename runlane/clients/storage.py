@@ -38,7 +38,7 @@ from urllib3.exceptions import HTTPError
 from runlane.core import names
 from runlane.core.config import StorageConfig
 from runlane.core.errors import Unavailable, find_cause
-from runlane_sdk.tls import ssl_context
+from runlane_sdk._transport.tls import ssl_context
 
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"
 _SIGNED_HEADERS: Final = "content-length;host"

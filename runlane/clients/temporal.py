@@ -11,7 +11,7 @@ from temporalio.service import HttpConnectProxyConfig, TLSConfig
 from runlane.core import tracing
 from runlane.core.config import TemporalConfig
 from runlane.core.proxies import Proxy
-from runlane_sdk.tls import root_certificates
+from runlane_sdk._transport.tls import root_certificates
 
 if TYPE_CHECKING:
     from grpc import aio

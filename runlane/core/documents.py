@@ -5,8 +5,8 @@ from collections.abc import Mapping
 import orjson
 import yaml
 
-from runlane_sdk.json_limits import check_complexity
-from runlane_sdk.strict_yaml import load_yaml
+from runlane_sdk._values.json_limits import check_complexity
+from runlane_sdk._values.strict_yaml import load_yaml
 
 
 class DocumentError(ValueError):

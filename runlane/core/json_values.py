@@ -1,15 +1,15 @@
 """Repair of untrusted JSON before it is stored in PostgreSQL.
 
 Some values cannot be stored safely, such as NUL characters, NaN or deeply nested lists. User input that
-contains them is rejected (`runlane_sdk.json_limits`). Scan tool output is repaired instead (`sanitize_json`),
-so that a hostile host cannot make a whole scan result fail.
+contains them is rejected (`runlane_sdk._values.json_limits`). Scan tool output is repaired instead
+(`sanitize_json`), so that a hostile host cannot make a whole scan result fail.
 """
 
 import math
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from runlane_sdk.json_limits import MAX_DEPTH, MAX_KEY_BYTES, UNSTORABLE, fits_int64
+from runlane_sdk._values.json_limits import MAX_DEPTH, MAX_KEY_BYTES, UNSTORABLE, fits_int64
 
 JsonValue: TypeAlias = "bool | int | float | str | list[JsonValue] | dict[str, JsonValue] | None"
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from runlane_sdk.cron import Calendar, find_next_time, parse_cron, parse_time_zone
+from runlane_sdk._engine.cron import Calendar, find_next_time, parse_cron, parse_time_zone
 
 MIN_EVERY_S: Final = 60
 MAX_EVERY_S: Final = 366 * 86_400

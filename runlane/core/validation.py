@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from pydantic import ValidationError
 
 from runlane.core.errors import Invalid
+from runlane_sdk._values.validation import to_invalid_input
 from runlane_sdk.errors import InvalidInput
-from runlane_sdk.validation import to_invalid_input
 
 
 def to_invalid(error: ValidationError, subject: str, code: str, model: object = None) -> Invalid:

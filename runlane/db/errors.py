@@ -1,7 +1,7 @@
 """Classification of asyncpg errors as outages, timeouts or rejected values.
 
-`runlane_sdk.failures` has a separate classification for errors in users' own work queue code, which may use
-any database driver.
+`runlane_sdk._transport.failures` has a separate classification for errors in users' own work queue
+code, which may use any database driver.
 """
 
 from typing import Final

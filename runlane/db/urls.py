@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
-from runlane_sdk import tls
+from runlane_sdk._transport import tls
 
 _EXAMPLE: Final = "postgresql://user:password@host:5432/runlane"
 _HOST: Final = re.compile(r"(\[[^\]]+\]|[^:@\[\]\s]*)(:(?P<port>\d{0,5}))?")

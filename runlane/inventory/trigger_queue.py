@@ -17,7 +17,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane_sdk.definitions.triggers import TRIGGER_EVENTS
+from runlane_sdk._engine.definitions.triggers import TRIGGER_EVENTS
 
 MAX_HOPS: Final = 3
 """The maximum length of a chain of runs that trigger each other through events about targets."""

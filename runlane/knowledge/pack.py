@@ -30,8 +30,8 @@ from runlane.knowledge.versions import (
     VersionRange,
     parse_version,
 )
-from runlane_sdk.json_limits import find_unstorable
-from runlane_sdk.validation import StrictModel, raise_nested
+from runlane_sdk._values.json_limits import find_unstorable
+from runlane_sdk._values.validation import StrictModel, raise_nested
 
 MAX_PACK_BYTES: Final = 128 * 1024
 MAX_TEXT_VALUE: Final = 500

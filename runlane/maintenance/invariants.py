@@ -27,7 +27,7 @@ from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS
 from runlane.registry.runs.rerun import REMERGE_KEY
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.states import ENDED, WorkStatus
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET, WorkflowTool
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
 SAMPLE_SIZE: Final = 5
 _PAGE_SIZE: Final = 1_000

@@ -27,7 +27,7 @@ from runlane.db.tables.definitions import tools
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.probes import noop
 from runlane.scanning.tools import FanOut
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET, WorkflowTool
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
 if TYPE_CHECKING:  # Every process checks the schema, but only migrations need Alembic.
     from alembic.config import Config

@@ -35,7 +35,7 @@ from runlane.registry.lifecycle.states import MAX_FAILURES, RunStatus, StepStatu
 from runlane.registry.policies import blackouts
 from runlane.registry.runs.rerun import CopyOptions, copy_jobs
 from runlane.scanning.tools import FanOut
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET, WorkflowTool
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
 CAUSE: Final = "sweep"
 """The `jobs.cause` and `job_histories.trigger` of reruns that a sweep creates."""

@@ -26,8 +26,8 @@ from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import job_attempts, job_results, jobs
 from runlane.maintenance.model import Retention
-from runlane.registry.jobs.rotation import MAX_AGE_DAYS
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET
+from runlane.registry.scan_jobs.rotation import MAX_AGE_DAYS
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET
 
 OUTBOX_DAYS: Final = 7
 """The database function that drops partitions enforces the same minimum age."""

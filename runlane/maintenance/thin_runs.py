@@ -16,7 +16,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.lifecycle.states import RunStatus, StepStatus
-from runlane_sdk.run_keys import digest_input
+from runlane_sdk._engine.run_keys import digest_input
 
 # A rerun reads the steps of its originals.
 _CAN_THIN: Final = f"""h.jobs_pruned_at IS NOT NULL AND h.thinned_at IS NULL AND h.owed_undos = '{{}}'

@@ -32,7 +32,7 @@ from runlane.knowledge.exposures import coverage
 from runlane.registry.inspection.outcome import RunOutcome, describe_port_scan, get_run_outcome
 from runlane.registry.inspection.queries import Run, get_run_summary
 from runlane.registry.lifecycle.states import RunStatus
-from runlane.registry.runs.optional_steps import ProgramStatus
+from runlane.registry.scan_jobs.optional_steps import ProgramStatus
 from runlane.reports.check_summary import CheckSummary, summarize_checks
 from runlane.reports.overview import Overview, build_overview, risk_order
 from runlane.reports.totals import PortCount, count_ports

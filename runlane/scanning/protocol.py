@@ -16,7 +16,7 @@ from pydantic import (
 
 from runlane.core.errors import Defect
 from runlane.scanning.tools.outcomes import JobReason, Outcome
-from runlane_sdk.validation import field_errors
+from runlane_sdk._values.validation import field_errors
 
 MAX_BULK_REQUESTS: Final = 16
 """The most claims or result submissions in one bulk request."""

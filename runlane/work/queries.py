@@ -41,7 +41,7 @@ from runlane.work.states import (
     runnable_sql,
     running_sql,
 )
-from runlane_sdk.codec import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES
+from runlane_sdk._values.codec import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES
 
 MAX_LIST_LENGTH: Final = 1_000
 """Maximum length of each list in an item's details."""

@@ -23,11 +23,11 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import work_kinds
 from runlane.work.kinds import BUILT_IN_KINDS, AnyKind, runs_at_most_once
-from runlane_sdk.codec import MAX_VALUE_BYTES
-from runlane_sdk.json_limits import find_unstorable
-from runlane_sdk.json_schemas import compile_schema
+from runlane_sdk._values.codec import MAX_VALUE_BYTES
+from runlane_sdk._values.json_limits import find_unstorable
+from runlane_sdk._values.json_schemas import compile_schema
+from runlane_sdk._values.validation import MAX_ERRORS, MAX_LISTABLE_ERRORS, MAX_PATH_LENGTH, field_errors
 from runlane_sdk.kinds import DEFAULTS_KEY, KindSpec, Limit, split_defaults
-from runlane_sdk.validation import MAX_ERRORS, MAX_LISTABLE_ERRORS, MAX_PATH_LENGTH, field_errors
 
 BUILT_IN_MODULES: Final[tuple[str, ...]] = (
     "runlane.knowledge.handlers",

@@ -5,7 +5,7 @@ from datetime import timedelta
 from typing import Final
 
 from runlane.core.backoff import exponential_delay
-from runlane_sdk.failures import MAX_REQUESTED_DELAY
+from runlane_sdk._transport.failures import MAX_REQUESTED_DELAY
 
 BASE_DELAY: Final = timedelta(seconds=10)
 MAX_DELAY: Final = timedelta(seconds=120)

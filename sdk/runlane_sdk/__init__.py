@@ -56,6 +56,7 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
+    from runlane_sdk._engine.step_graph import CancelOutcome
     from runlane_sdk.client import Client, ItemHandle
     from runlane_sdk.effects import FollowUp, FollowUpOptions, Function, Statement, Writer
     from runlane_sdk.errors import (
@@ -79,7 +80,6 @@ if TYPE_CHECKING:
     from runlane_sdk.runs import Decision, ReceiveRef, RunHandle, StepRef
     from runlane_sdk.scope import Scope
     from runlane_sdk.snoozes import Snooze
-    from runlane_sdk.step_graph import CancelOutcome
     from runlane_sdk.steps import JobResult, Step, current_step
     from runlane_sdk.tasks import Task, task
     from runlane_sdk.workflows import NoInput, Workflow

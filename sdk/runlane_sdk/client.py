@@ -16,7 +16,21 @@ from uuid import UUID
 
 from pydantic import ValidationError
 
-from runlane_sdk.codec import Codec, to_json
+from runlane_sdk._tracing import current_traceparent
+from runlane_sdk._transport.protocol import FollowUpSpec
+from runlane_sdk._transport.rest import (
+    HANDLER_MARKER_ENV,
+    NO_TASK_CREDENTIALS,
+    Json,
+    Query,
+    RestClient,
+    load_profile,
+    parse_sse,
+)
+from runlane_sdk._values.codec import Codec, to_json
+from runlane_sdk._values.round_trip import require_unmasked
+from runlane_sdk._values.snapshots import take_snapshot
+from runlane_sdk._values.values import Fields, dump_fields
 from runlane_sdk.effects import ArgsT, FollowUp, Function, ReleaseKey, ResultT, encode_event
 from runlane_sdk.errors import (
     ApiError,
@@ -31,21 +45,7 @@ from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.handlers import WorkHandler, call_worker, current_context
 from runlane_sdk.kinds import Payload
 from runlane_sdk.models import Event, Finding, Host, Run, Service, WorkItem
-from runlane_sdk.protocol import FollowUpSpec
-from runlane_sdk.rest import (
-    HANDLER_MARKER_ENV,
-    NO_TASK_CREDENTIALS,
-    Json,
-    Query,
-    RestClient,
-    load_profile,
-    parse_sse,
-)
-from runlane_sdk.round_trip import require_unmasked
 from runlane_sdk.scope import Scope
-from runlane_sdk.snapshots import take_snapshot
-from runlane_sdk.tracing import current_traceparent
-from runlane_sdk.values import Fields, dump_fields
 
 if TYPE_CHECKING:
     import httpx2

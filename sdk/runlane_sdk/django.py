@@ -23,10 +23,10 @@ from django.db import connections
 from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules
 
+from runlane_sdk._transport.identity import identify
 from runlane_sdk.client import Client
 from runlane_sdk.effects import MAX_KEY_LENGTH, MAX_START_DELAY
 from runlane_sdk.handlers import WorkHandler, current_context
-from runlane_sdk.identity import identify
 from runlane_sdk.kinds import DEFAULT_PRIORITY, QUEUE_NAME, ClaimLane
 from runlane_sdk.models import WorkItem
 from runlane_sdk.tasks import Task

@@ -12,13 +12,13 @@ from uuid import UUID
 
 from pydantic import BaseModel
 
-from runlane_sdk.codec import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES, Codec, to_json
+from runlane_sdk._tracing import current_traceparent
+from runlane_sdk._values.codec import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES, Codec, to_json
+from runlane_sdk._values.round_trip import require_unchanged, require_unmasked
+from runlane_sdk._values.values import Fields, dump_fields, dump_undeclared, read_iterators
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import EVENT_NAME
 from runlane_sdk.kinds import PRIORITIES, QUEUE_NAME, Payload, WorkKind
-from runlane_sdk.round_trip import require_unchanged, require_unmasked
-from runlane_sdk.tracing import current_traceparent
-from runlane_sdk.values import Fields, dump_fields, dump_undeclared, read_iterators
 
 ArgsT = TypeVar("ArgsT")
 ResultT = TypeVar("ResultT")

@@ -21,9 +21,9 @@ from pydantic import (
     model_validator,
 )
 
+from runlane_sdk._values.round_trip import as_stored, require_unchanged
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import EventFilter
-from runlane_sdk.round_trip import as_stored, require_unchanged
 
 DEFAULT_PRIORITY: Final = 5  # The middle of the specification's priorities.
 DEFAULT_LEASE: Final = timedelta(seconds=300)  # Source: work queue specification, "Lease-Based Claiming".
@@ -198,7 +198,7 @@ class WorkKind(Generic[PayloadT_co]):
     workspace: str | None = None
     """The name or id of the workspace for `cron` (default: the oldest) or `on` (default: all, or `*`)."""
     function: str = ""
-    """The function behind a `@task`; see `runlane_sdk.identity.identify`."""
+    """The function behind a `@task`; see `runlane_sdk._transport.identity.identify`."""
     result_type: str = ""
     """A task's return annotation as text, if a reader needs it to restore the result from JSON."""
 

@@ -6,8 +6,8 @@ from uuid import UUID
 
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field
 
+from runlane_sdk._values.untyped import remove_tags
 from runlane_sdk.errors import InvalidInput
-from runlane_sdk.untyped import remove_tags
 
 
 class Resource(BaseModel):

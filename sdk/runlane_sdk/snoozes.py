@@ -3,7 +3,7 @@
 from datetime import timedelta
 from typing import Self
 
-from runlane_sdk.durations import format_duration, parse_duration
+from runlane_sdk._values.durations import format_duration, parse_duration
 from runlane_sdk.errors import InvalidInput, PermanentError, TransientError
 
 

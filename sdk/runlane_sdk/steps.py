@@ -10,17 +10,17 @@ from uuid import UUID
 
 from pydantic import BaseModel, Field, PydanticUserError, ValidationError
 
+from runlane_sdk._engine.input_types import InputValidation
+from runlane_sdk._values.codec import Codec
+from runlane_sdk._values.untyped import Untyped, as_plain_json
+from runlane_sdk._values.values import ValueType
 from runlane_sdk.client import read_inventory
-from runlane_sdk.codec import Codec
 from runlane_sdk.effects import Function
 from runlane_sdk.errors import InvalidInput, PermanentError
 from runlane_sdk.handlers import WorkHandler, call_worker, current_context
-from runlane_sdk.input_types import InputValidation
 from runlane_sdk.models import Finding, Host, Service
 from runlane_sdk.runs import StepRef
 from runlane_sdk.tasks import Task
-from runlane_sdk.untyped import Untyped, as_plain_json
-from runlane_sdk.values import ValueType
 
 T = TypeVar("T")
 _get_codec: Final = lru_cache(Codec[Any])

@@ -32,7 +32,7 @@ from runlane.inventory.projects.membership import evaluate_next_chunk
 from runlane.inventory.scopes import resolve_scope
 from runlane.processes.queue_worker import check_scopes
 from runlane.registry.automation.triggers import start_triggered_run
-from runlane.registry.jobs.claims import ClaimResult
+from runlane.registry.scan_jobs.claims import ClaimResult
 from runlane.scanning.tools.exclusions import parse_denied, read_denied
 from runlane.work.applications import register_kinds
 from runlane.work.triggers import validate_trigger

@@ -26,8 +26,8 @@ from runlane.processes.temporal_workers import RUNNER
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.definitions.service import save_definition
 from runlane.registry.jobs import admission
-from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.runs import approvals, received_values
+from runlane.registry.scan_jobs.claims import ClaimedJobRow
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.model import ClaimRef
 from tests.support.bus.receivers import LOOPBACK, sender

@@ -58,7 +58,7 @@ from runlane.registry.jobs.elements import name_element
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, JobStatus, Priority
 from runlane.registry.runs import rerun
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk.step_graph import WORKFLOW_TOOLS
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
 
 _MAX_RETRIED: Final = 1_000
 

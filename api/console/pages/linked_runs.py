@@ -24,7 +24,7 @@ from runlane.registry.inspection.queries import (
 )
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs.search import summarize_input
-from runlane_sdk.step_graph import WorkflowTool
+from runlane_sdk._engine.step_graph import WorkflowTool
 
 MAX_CHILDREN: Final = 5
 MAX_UNREAD_VALUES: Final = 10

@@ -67,7 +67,7 @@ from runlane.registry.runs.reuse import find_newer_run
 from runlane.registry.scans.imports import get_import
 from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk.step_graph import WORKFLOW_TOOLS, CancelOutcome, plan_cancellation
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, CancelOutcome, plan_cancellation
 
 
 def is_blocked(run: Run) -> bool:

@@ -29,7 +29,7 @@ from api.schedules.schemas import (
 )
 from api.schemas import ReasonRequest
 from runlane.core.schedule_spec import Overlap
-from runlane.registry.jobs.rotation import DEFAULT_MAX_AGE_DAYS
+from runlane.registry.scan_jobs.rotation import DEFAULT_MAX_AGE_DAYS
 from runlane.workspaces.api_keys import Permission
 
 _CUSTOM: Final = "custom"

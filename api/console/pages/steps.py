@@ -46,7 +46,7 @@ from runlane.registry.inspection.timeline import load_timeline
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk.step_graph import WORKFLOW_TOOLS, WorkflowTool
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, WorkflowTool
 
 _MAX_RESULT_CHARS: Final = 120
 

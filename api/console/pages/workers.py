@@ -39,7 +39,7 @@ from runlane.registry.inspection.queries import Worker, get_run_summary
 from runlane.registry.inspection.step_workers import StepWorkers
 from runlane.registry.policies.pauses import Pause
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk.step_graph import TASK_PREFIX
+from runlane_sdk._engine.step_graph import TASK_PREFIX
 
 
 def _slots(worker: Worker) -> list[str]:

@@ -52,7 +52,7 @@ from runlane.registry.inspection.workflow_summaries import RunStatistics, Workfl
 from runlane.registry.releases.queries import list_release_warnings
 from runlane.scanning.catalog import TOOLS
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WORKFLOW_TOOLS
+from runlane_sdk._engine.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WORKFLOW_TOOLS
 
 RECENT_RUNS: Final = 10
 

@@ -17,7 +17,7 @@ from typing_extensions import TypedDict
 from runlane.bridge.events import Envelope, Severity
 from runlane.bridge.events.digests import get_severity
 from runlane.core.names import CONSOLE_PATH
-from runlane_sdk.step_graph import WORKFLOW_TOOLS
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
 
 MAX_TITLE: Final = 200
 MAX_TITLE_VALUE: Final = 80

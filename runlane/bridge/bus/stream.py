@@ -28,7 +28,7 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 from runlane.bridge.events.wire import SEQUENCE_DIGITS, BusEvent, parse_sequence, to_fields
 from runlane.core import names
 from runlane.core.errors import Invalid
-from runlane_sdk.tls import ca_file
+from runlane_sdk._transport.tls import ca_file
 
 log = structlog.get_logger(__name__)
 

@@ -117,7 +117,7 @@ def create_worker_invitation(workspace: str, body: Json) -> dict[str, Any]:
     from runlane.registry.fleet.invitations import NewWorkerInvitation, WorkerInvitation, invite_worker
     from runlane.workspaces.api_keys import check_pepper
     from runlane.workspaces.service import find_workspace
-    from runlane_sdk.validation import field_errors
+    from runlane_sdk._values.validation import field_errors
 
     try:
         request = NewWorkerInvitation.model_validate(body)

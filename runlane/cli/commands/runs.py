@@ -296,7 +296,7 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
 
 
 def _print_steps(steps: list[Json]) -> None:
-    from runlane_sdk.step_graph import WORKFLOW_TOOLS
+    from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
 
     scans = [step for step in steps if step["tool_id"] not in WORKFLOW_TOOLS]
     others = [step for step in steps if step["tool_id"] in WORKFLOW_TOOLS]
@@ -525,7 +525,7 @@ def explain(
     as_json: JsonFlag = False,
 ) -> None:
     """Explain what a run is waiting for, and until when."""
-    from runlane_sdk.step_graph import WORKFLOW_TOOLS
+    from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
 
     with open_client() as client:
         state = client.get(f"{PATH}/{client.resolve(PATH, run)}")

@@ -14,10 +14,10 @@ from runlane.inventory.lists.queries import InventoryFilter
 from runlane.inventory.scopes import ListScope
 from runlane.scanning.tools.records import RecordSeverity
 from runlane.work.functions import CallContext, WorkerFunctions
+from runlane_sdk._values.codec import to_json
+from runlane_sdk._values.validation import StrictModel, field_errors
 from runlane_sdk.client import READ_INVENTORY
-from runlane_sdk.codec import to_json
 from runlane_sdk.scope import Entries, Entry
-from runlane_sdk.validation import StrictModel, field_errors
 
 _PAGE_SIZE: Final = 100
 _ONE_OR_MORE: Final = BeforeValidator(lambda value: value if isinstance(value, list) else [value])

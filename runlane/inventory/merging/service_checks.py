@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The record of when each tool last examined a service or scanned a host's ports.
 
-`registry.jobs.rotation` selects from it, and `check_states` tells from it what was checked.
+`registry.scan_jobs.rotation` selects from it, and `check_states` tells from it what was checked.
 """
 
 from collections.abc import Sequence

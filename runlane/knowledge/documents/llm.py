@@ -20,8 +20,8 @@ from runlane.db.tables import knowledge_settings as settings
 from runlane.knowledge.model import ModelConfig, Question
 from runlane.knowledge.operations import BUDGET_EXCEEDED, Answer
 from runlane.knowledge.session import TODAY, TOKENS_USED_TODAY
+from runlane_sdk._transport.tls import ssl_context
 from runlane_sdk.errors import PermanentError, TransientError
-from runlane_sdk.tls import ssl_context
 
 MAX_RESPONSE_BYTES: Final = 1024 * 1024
 _MAX_REPORTED_TOKENS: Final = 10_000_000

@@ -22,7 +22,7 @@ from runlane.inventory.event_filters import locate_events
 from runlane.inventory.trigger_queue import triggers_sql
 from runlane.work.chains import find_event_hops
 from runlane.work.triggers import TaskEvent
-from runlane_sdk.definitions.triggers import list_input_events
+from runlane_sdk._engine.definitions.triggers import list_input_events
 from runlane_sdk.event_filter import EventFilter
 
 _RUN_ENDS: Final = (EVENT_CATALOG.workflow.run.completed.name, EVENT_CATALOG.workflow.run.failed.name)

@@ -21,7 +21,7 @@ from runlane.inventory.trigger_queue import is_held_event_sql
 from runlane.registry.automation.event_runs import UNSUBSCRIBED
 from runlane.registry.automation.triggers import discard_triggers
 from runlane.registry.definitions.permission import check_task_permission
-from runlane_sdk.definitions.parser import list_task_steps
+from runlane_sdk._engine.definitions.parser import list_task_steps
 
 
 @read_model

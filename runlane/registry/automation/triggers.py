@@ -35,7 +35,7 @@ from runlane.registry.definitions.service import LIVE_DEFINITIONS, SavedDefiniti
 from runlane.registry.runs.reuse import ALREADY_STARTED
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
 from runlane.work.chains import HOP_LIMIT, report_stop
-from runlane_sdk.run_keys import INPUT_DIFFERS
+from runlane_sdk._engine.run_keys import INPUT_DIFFERS
 
 DEBOUNCE_S: Final = 30
 """The delay from the first event to the run. Events that arrive meanwhile join the same run."""

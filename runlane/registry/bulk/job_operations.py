@@ -25,7 +25,7 @@ from runlane.registry.definitions.permission import check_cancel_permission
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
 from runlane.registry.runs import cancel
 from runlane.registry.runs.cancel import OperationRow, cancel_jobs
-from runlane_sdk.step_graph import WORKFLOW_TOOLS
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
 
 CAUSES: Final = {
     AuditAction.JOBS_CANCEL: "operation",

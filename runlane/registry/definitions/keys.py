@@ -13,7 +13,7 @@ from runlane.core.errors import Forbidden
 from runlane.db.connection import Connection
 from runlane.registry.definitions.model import Definition
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk.definitions.parser import list_task_steps
+from runlane_sdk._engine.definitions.parser import list_task_steps
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from runlane.core.errors import Forbidden, Invalid
 from runlane.registry.definitions.model import Definition, StepDefinition
 from runlane.scanning.tools.intrusive import find_intrusive_options, find_unknown_requests
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk.step_graph import WORKFLOW_TOOLS, WorkflowTool
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, WorkflowTool
 
 _OPT_INS: Final = ("intrusive", "default_logins")
 

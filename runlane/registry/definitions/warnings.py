@@ -7,7 +7,7 @@ from runlane.db.connection import Connection
 from runlane.registry.definitions.keys import find_key_uses
 from runlane.registry.definitions.model import Definition, StepDefinition
 from runlane.work.registry import load_kinds
-from runlane_sdk.step_graph import Condition, WorkflowTool
+from runlane_sdk._engine.step_graph import Condition, WorkflowTool
 
 
 async def list_warnings(conn: Connection, workspace_id: UUID, definition: Definition) -> list[str]:

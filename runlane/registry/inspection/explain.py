@@ -22,7 +22,6 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
 from runlane.db.tables import job_histories, jobs, workers
-from runlane.registry.jobs.dispatch import SUSPECT
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import (
     MAX_COUNTED_AHEAD,
@@ -41,7 +40,8 @@ from runlane.registry.policies import pauses, rate_limits
 from runlane.registry.policies.blackouts import OpenWindow, list_open_windows
 from runlane.registry.policies.fair_share import ShareKey, get_shared_usage
 from runlane.registry.runs.lookups import JOB_HINT, RUN_HINT
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET, order_by_needs
+from runlane.registry.scan_jobs.dispatch import SUSPECT
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, order_by_needs
 
 _BACKLOG: Final = f"""
 WITH steps AS (

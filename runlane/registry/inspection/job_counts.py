@@ -16,12 +16,12 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, STEP_KEYS
 from runlane.registry.inspection.outcome import REASON_DESCRIPTIONS
-from runlane.registry.jobs.finalization import FinalizedAttempt
 from runlane.registry.jobs.workflow_jobs import TASK_FAILED
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
+from runlane.registry.scan_jobs.finalization import FinalizedAttempt
 from runlane.scanning.tools.outcomes import Outcome
-from runlane_sdk.step_graph import Step
+from runlane_sdk._engine.step_graph import Step
 
 RETRIED: Final = "retried"
 

@@ -25,7 +25,7 @@ from runlane.registry.inspection.step_states import load_run_states
 from runlane.registry.inspection.waits import Wait
 from runlane.registry.lifecycle.status_text import RunState
 from runlane.registry.runs.search import quote_words, summarize_input
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET
 
 
 @read_model

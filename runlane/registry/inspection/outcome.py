@@ -21,7 +21,6 @@ from runlane.db.containment import contained_sql, run_ranges_sql
 from runlane.db.crud import require_found
 from runlane.db.lookups import lookup_sql
 from runlane.inventory.findings.silence import describe_silence, list_silent_targets
-from runlane.registry.jobs.check_jobs import MAX_SITE_ADDRESSES
 from runlane.registry.jobs.elements import element_sql, name_element
 from runlane.registry.jobs.workflow_jobs import (
     NO_TIME,
@@ -48,13 +47,14 @@ from runlane.registry.lifecycle.states import (
 )
 from runlane.registry.policies.logins import list_login_sites
 from runlane.registry.runs.lookups import RUN_HINT
-from runlane.registry.runs.optional_steps import ProgramUsage, list_program_usage
+from runlane.registry.scan_jobs.check_jobs import MAX_SITE_ADDRESSES
+from runlane.registry.scan_jobs.optional_steps import ProgramUsage, list_program_usage
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category, FanOut
 from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
 from runlane.scanning.tools.portlists import MAX_PORT, MalformedPorts, parse_ports
-from runlane_sdk import linked_runs
-from runlane_sdk.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition
+from runlane_sdk._engine import linked_runs
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition
 
 MAX_SUBJECTS: Final = 20
 MAX_SAVED_SUBJECTS: Final = 50_000

@@ -54,7 +54,7 @@ from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
 from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS, is_step, lacks_jobs
 from runlane.registry.runs.search import SearchPlan, find_matches, matches_text, next_run_misses, plan_search
 from runlane.registry.runs.sent_values import count_unread
-from runlane_sdk.step_graph import (
+from runlane_sdk._engine.step_graph import (
     TASK_PREFIX,
     WORKFLOW_TOOLSET,
     CancelOutcome,

@@ -28,9 +28,9 @@ from runlane.registry.runs.lookups import EXECUTED_IN, LockedStep, is_step, lock
 from runlane.work.admin import end_backoffs
 from runlane.work.queries import WorkAttempt, get_item
 from runlane.work.registry import load_kinds
-from runlane_sdk.arguments import ResultRef
-from runlane_sdk.step_graph import UNSUCCESSFUL, WORKFLOW_TOOLS, WORKFLOW_TOOLSET, WorkflowTool
-from runlane_sdk.untyped import as_plain_json
+from runlane_sdk._engine.arguments import ResultRef
+from runlane_sdk._engine.step_graph import UNSUCCESSFUL, WORKFLOW_TOOLS, WORKFLOW_TOOLSET, WorkflowTool
+from runlane_sdk._values.untyped import as_plain_json
 
 MAX_JOBS: Final = 10
 MAX_LOGS: Final = 100

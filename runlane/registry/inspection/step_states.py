@@ -26,7 +26,7 @@ from runlane.work.model import AttemptOutcome
 from runlane.work.queries import ITEM_WARNING
 from runlane.work.registry import load_kinds
 from runlane.work.states import WorkStatus, count_attempts_sql, is_snoozed_sql
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET, Condition, WorkflowTool
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, Condition, WorkflowTool
 
 BY_ATTENTION: Final = f"""
   (j.{LIVE_JOB} AND j.failures > 0 AND j.due_at > statement_timestamp()) DESC, j.status = {FAILED} DESC,

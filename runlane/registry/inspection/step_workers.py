@@ -7,7 +7,7 @@ from runlane.core.read_models import described, read_model
 from runlane.db.connection import Connection, Record
 from runlane.registry.inspection.queries import get_run_summary
 from runlane.work.workers import list_queue_workers
-from runlane_sdk.step_graph import TASK_PREFIX, WORKFLOW_TOOLSET
+from runlane_sdk._engine.step_graph import TASK_PREFIX, WORKFLOW_TOOLSET
 
 
 @read_model

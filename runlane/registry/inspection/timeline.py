@@ -13,7 +13,7 @@ from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.registry.inspection.step_states import JOB_ATTEMPTS
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.work.model import AttemptOutcome
-from runlane_sdk.step_graph import WORKFLOW_TOOLS, WorkflowTool
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, WorkflowTool
 
 
 class Phase(StrEnum):

@@ -20,7 +20,7 @@ from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.work.states import WorkStatus, is_snoozed_sql
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET, WorkflowTool
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
 
 class Wait(StrEnum):

@@ -1,1 +1,1 @@
-"""The job pipeline: creating, dispatching and claiming jobs, then storing and merging their results."""
+"""The engine's jobs: how they are created, and how those of tasks, children, undos and waits end."""

@@ -18,9 +18,9 @@ from runlane.registry.jobs.workflow_jobs import JobEnding, end_jobs
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, IN_PROGRESS, LIVE_JOB, PENDING, is_rerun
 from runlane.registry.lifecycle.run_links import IS_LAST
 from runlane.registry.lifecycle.states import JobStatus, RunStatus, StepStatus
-from runlane_sdk import linked_runs
-from runlane_sdk.linked_runs import ChildOutcome
-from runlane_sdk.step_graph import Condition, Step, WorkflowTool
+from runlane_sdk._engine import linked_runs
+from runlane_sdk._engine.linked_runs import ChildOutcome
+from runlane_sdk._engine.step_graph import Condition, Step, WorkflowTool
 
 _IN_STEP: Final = f"j.run_id = $1 AND j.step_id = $2 AND j.{LIVE_JOB}"
 

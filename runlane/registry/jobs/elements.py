@@ -18,13 +18,13 @@ import orjson
 
 from runlane.core.redaction.scrub import scrub
 from runlane.db.connection import Connection, Record, encode_json
-from runlane.registry.jobs.port_jobs import Subject
 from runlane.registry.lifecycle.guards import is_rerun, lacks_jobs_sql
 from runlane.registry.lifecycle.states import NO_ELEMENT, NO_LIST, JobStatus, StepStatus
+from runlane.registry.scan_jobs.port_jobs import Subject
 from runlane.work.model import keep_floats
-from runlane_sdk.arguments import get_input_key
-from runlane_sdk.snapshots import describe_elements
-from runlane_sdk.untyped import add_tags, as_plain_json, list_members
+from runlane_sdk._engine.arguments import get_input_key
+from runlane_sdk._values.snapshots import describe_elements
+from runlane_sdk._values.untyped import add_tags, as_plain_json, list_members
 
 MAX_SOURCE_JOBS: Final = 200
 """The jobs of an earlier fan-out that one chunk reads. Each can have a result of 256 KiB."""

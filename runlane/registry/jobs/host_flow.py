@@ -22,11 +22,11 @@ from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, run_assets_sql, run_ranges_sql
 from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.jobs import admission
-from runlane.registry.jobs.dispatch import has_live_jobs
 from runlane.registry.lifecycle.guards import COMPLETED, LIVE_JOB
 from runlane.registry.lifecycle.states import StepStatus
+from runlane.registry.scan_jobs.dispatch import has_live_jobs
 from runlane.scanning.tools import Category, FanOut
-from runlane_sdk.step_graph import Condition, Step, find_upstream, tolerated_failures
+from runlane_sdk._engine.step_graph import Condition, Step, find_upstream, tolerated_failures
 
 MAX_LATE_ROUNDS: Final = 3
 """Rounds of late names per run. With a wildcard record, links could lead to new names without end."""

@@ -18,7 +18,7 @@ from runlane.registry.lifecycle.states import (
     StepStatus,
     StepVerb,
 )
-from runlane_sdk.step_graph import WorkflowTool
+from runlane_sdk._engine.step_graph import WorkflowTool
 
 _WORKFLOW_TOOLS: Final = ", ".join(f"'{tool}'" for tool in WorkflowTool)
 _MACHINES: Final[dict[type, StateMachine[Any, Any]]] = {JobVerb: JOBS, StepVerb: STEPS, RunVerb: RUNS}

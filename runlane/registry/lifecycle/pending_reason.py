@@ -14,7 +14,7 @@ from runlane.core import names
 from runlane.core.read_models import read_model
 from runlane.registry.lifecycle.states import MAX_FAILURES, StepStatus
 from runlane.scanning.catalog import required_programs
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET
 
 MAX_COUNTED_AHEAD: Final = 10_000
 """Jobs ahead in line are counted up to this number and then reported as "more than" it."""

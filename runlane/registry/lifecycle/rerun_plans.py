@@ -1,6 +1,6 @@
 """Pure rules for which steps a rerun repeats.
 
-The rules for the steps of one run are in `runlane_sdk.step_graph`.
+The rules for the steps of one run are in `runlane_sdk._engine.step_graph`.
 
 Source: the decision records 0048, 0054 and 0059 in `docs/adr/`.
 """
@@ -11,7 +11,7 @@ from typing import Any
 
 from runlane.core.errors import Conflict, Invalid
 from runlane.registry.lifecycle.states import StepStatus
-from runlane_sdk.step_graph import (
+from runlane_sdk._engine.step_graph import (
     UNSUCCESSFUL,
     Condition,
     Step,

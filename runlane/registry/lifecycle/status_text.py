@@ -17,7 +17,7 @@ from runlane.core.redaction.scrub import scrub_text
 from runlane.registry.lifecycle.blocked_reasons import BlockCode, BlockedReason
 from runlane.registry.lifecycle.pending_reason import format_time
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
-from runlane_sdk.step_graph import (
+from runlane_sdk._engine.step_graph import (
     UNSUCCESSFUL,
     WORKFLOW_TOOLS,
     CancelOutcome,

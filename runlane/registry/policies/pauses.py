@@ -41,7 +41,7 @@ from runlane.registry.lifecycle.pending_reason import PauseLevel
 from runlane.registry.policies import blackouts
 from runlane.registry.policies.coverage import resolve_coverage
 from runlane.work.enqueue import NOTIFY_WORKERS
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET
 
 QUOTA: Final = Quota("pause", pauses, 100)
 """Active pauses with a scope. Each is compared with every job."""

@@ -25,7 +25,7 @@ from runlane.registry.definitions import service as definitions
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.releases.model import Declaration, Release, declare
 from runlane.work.triggers import select_workspaces
-from runlane_sdk.protocol import WorkflowSpec
+from runlane_sdk._transport.protocol import WorkflowSpec
 
 LOOP: Final = parking.Loop("workflow registrations")
 """Its name is also that of the lock under which releases change."""

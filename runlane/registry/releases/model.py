@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Any, Self, TypedDict
 
 from runlane.work.registry import encode_canonical
-from runlane_sdk.protocol import WorkflowSpec
+from runlane_sdk._transport.protocol import WorkflowSpec
 
 
 class Declaration(TypedDict):

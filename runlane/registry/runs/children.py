@@ -36,14 +36,14 @@ from runlane.registry.lifecycle.states import JobStatus
 from runlane.registry.runs import cancel, rerun, start
 from runlane.registry.runs.lookups import LockedRun, lock_run, read_result
 from runlane.registry.runs.start import RunLinks
-from runlane_sdk import linked_runs
-from runlane_sdk.arguments import INPUT, get_input_key
-from runlane_sdk.definitions.children import MAX_DEPTH
-from runlane_sdk.definitions.control_options import ChildOptions
-from runlane_sdk.input_types import InputValidation
-from runlane_sdk.linked_runs import PassedInput
-from runlane_sdk.run_keys import digest_input
-from runlane_sdk.step_graph import Step, exceeds_tolerance, is_called_off
+from runlane_sdk._engine import linked_runs
+from runlane_sdk._engine.arguments import INPUT, get_input_key
+from runlane_sdk._engine.definitions.children import MAX_DEPTH
+from runlane_sdk._engine.definitions.control_options import ChildOptions
+from runlane_sdk._engine.input_types import InputValidation
+from runlane_sdk._engine.linked_runs import PassedInput
+from runlane_sdk._engine.run_keys import digest_input
+from runlane_sdk._engine.step_graph import Step, exceeds_tolerance, is_called_off
 
 MAX_STARTS: Final = 50
 """Children per transaction. It bounds how long a cancellation waits for the parent's lock."""

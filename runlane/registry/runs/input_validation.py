@@ -10,8 +10,8 @@ from runlane.core.errors import Forbidden, Invalid
 from runlane.db.connection import Connection
 from runlane.work.model import keep_floats
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk.input_types import InputValidation
-from runlane_sdk.snapshots import MAX_SNAPSHOT_BYTES
+from runlane_sdk._engine.input_types import InputValidation
+from runlane_sdk._values.snapshots import MAX_SNAPSHOT_BYTES
 
 # Of two first steps that run side by side, both go on with what the earlier one has stored.
 _SAVE: Final = """

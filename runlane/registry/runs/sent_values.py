@@ -24,10 +24,10 @@ from runlane.db.tables import job_histories, sent_values
 from runlane.registry.definitions.model import Definition
 from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
 from runlane.registry.runs.lookups import LockedRun
-from runlane_sdk.json_schemas import list_schema_errors
-from runlane_sdk.linked_runs import MAX_UNREAD_VALUES, describe_full_queue, describe_other_value
-from runlane_sdk.step_graph import WorkflowTool
-from runlane_sdk.untyped import as_plain_json
+from runlane_sdk._engine.linked_runs import MAX_UNREAD_VALUES, describe_full_queue, describe_other_value
+from runlane_sdk._engine.step_graph import WorkflowTool
+from runlane_sdk._values.json_schemas import list_schema_errors
+from runlane_sdk._values.untyped import as_plain_json
 
 _ORDERS: Final[Orders] = {"created_at": (sent_values.c.id,)}
 _VALUE: Final = literal_column(without_snapshot_sql("sent_values.value"), JSONB)

@@ -24,7 +24,7 @@ from runlane.registry.runs.choices import add_supplier
 from runlane.registry.runs.lookups import is_step, load_steps, lock_run, lock_step, read_job
 from runlane.registry.runs.received_values import encode_value
 from runlane.registry.runs.rerun import CopyOptions, copy_jobs
-from runlane_sdk.step_graph import LooseEnds, find_loose_ends
+from runlane_sdk._engine.step_graph import LooseEnds, find_loose_ends
 
 _MAX_LISTED_JOBS: Final = 5
 

@@ -39,12 +39,12 @@ from runlane.inventory.targets.networks import AddressSpace, get_address_space
 from runlane.inventory.targets.overlaps import lock_for_addition
 from runlane.inventory.targets.service import create_imported_targets
 from runlane.registry.jobs import admission
-from runlane.registry.jobs.staging import JobOutcome, ResultSubmission, stage_results
 from runlane.registry.lifecycle.events import job_created_event
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
 from runlane.registry.runs.service import mark_running
 from runlane.registry.runs.start import check_scan_limit
+from runlane.registry.scan_jobs.staging import JobOutcome, ResultSubmission, stage_results
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import Outcome, add_rejection, sum_rejections

@@ -42,7 +42,7 @@ from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.portlists import format_ports, parse_ports
 from runlane.scanning.tools.workloads import scans_port_list
-from runlane_sdk.step_graph import Condition
+from runlane_sdk._engine.step_graph import Condition
 
 MANUAL_FINDING_NOTE: Final = (
     "A person reported this finding, so no scan or retest can check it. "

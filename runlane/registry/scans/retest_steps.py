@@ -27,8 +27,8 @@ from runlane.registry.runs.lookups import lock_run
 from runlane.registry.runs.start import TOO_MANY_OPEN
 from runlane.registry.scans import rescans
 from runlane.registry.scans.rescans import RetestResult
-from runlane_sdk.definitions.control_options import RetestOptions, parse_finding_id
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET, WorkflowTool
+from runlane_sdk._engine.definitions.control_options import RetestOptions, parse_finding_id
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
 BATCH_SIZE: Final = 100
 """Steps per pass, after which the triggers get a turn."""

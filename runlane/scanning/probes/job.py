@@ -18,7 +18,7 @@ from runlane.scanning.tools.exclusions import read_denied
 from runlane.scanning.tools.headers import read_headers
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.paths import PathExclusions, read_excluded_paths
-from runlane_sdk.json_limits import is_unstorable
+from runlane_sdk._values.json_limits import is_unstorable
 
 MAX_ERROR_LENGTH: Final = 2_000
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from runlane_sdk.secret_refs import is_reference
+from runlane_sdk._engine.secret_refs import is_reference
 
 MAX_HEADERS: Final = 20
 MAX_VALUE_LENGTH: Final = 8_192

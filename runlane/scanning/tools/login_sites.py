@@ -11,7 +11,7 @@ from typing import Any, Final, Self
 from runlane.core.hosts import MalformedHost, normalize_host
 from runlane.scanning.tools.headers import has_credentials
 from runlane.scanning.tools.urls import DEFAULT_PORTS, parse_url
-from runlane_sdk.secret_refs import is_reference
+from runlane_sdk._engine.secret_refs import is_reference
 
 MAX_LOGIN_SITES: Final = 1_000
 

@@ -34,7 +34,7 @@ from runlane.scanning.worker.slots import MIN_SLOT_SHARE
 from runlane.scanning.worker.spool import BatchIdentity, pack_results
 from runlane.scanning.worker.tails import TailBuffers
 from runlane.scanning.worker.tool_runners import UnavailableTool, resolve_tool
-from runlane_sdk.secret_refs import resolve_references
+from runlane_sdk._engine.secret_refs import resolve_references
 
 log = structlog.get_logger(__name__)
 

@@ -38,7 +38,7 @@ from runlane.core.errors import (
 from runlane.core.proxies import find_proxy
 from runlane.scanning import protocol
 from runlane.scanning.worker.request_groups import RequestGrouper, Response
-from runlane_sdk.tls import ssl_context, system_ca_file
+from runlane_sdk._transport.tls import ssl_context, system_ca_file
 
 ResultT = TypeVar("ResultT")
 

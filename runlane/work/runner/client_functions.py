@@ -11,11 +11,11 @@ from runlane.work.enqueue import enqueue
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.registry import load_kinds
 from runlane.work.runner.in_flight import follow_up_items
+from runlane_sdk._transport.protocol import FollowUpSpec
+from runlane_sdk._values.codec import to_json
 from runlane_sdk.client import CANCEL, ENQUEUE, FIND_KEY, GET_ITEM
-from runlane_sdk.codec import to_json
 from runlane_sdk.handlers import GET_RESULTS
 from runlane_sdk.models import WorkItem
-from runlane_sdk.protocol import FollowUpSpec
 
 
 def register(functions: WorkerFunctions) -> None:

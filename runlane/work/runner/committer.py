@@ -25,9 +25,9 @@ from runlane.work.model import ClaimedItem, ReportResult
 from runlane.work.registry import load_kinds
 from runlane.work.runner.in_flight import InFlightItem, follow_up_items, parse_storable, success_result
 from runlane.work.usage import record_usage
-from runlane_sdk.codec import Codec
+from runlane_sdk._transport.protocol import EventSpec, FollowUpSpec, SuccessMessage, build_follow_up
+from runlane_sdk._values.codec import Codec
 from runlane_sdk.effects import AttemptEffects
-from runlane_sdk.protocol import EventSpec, FollowUpSpec, SuccessMessage, build_follow_up
 
 log = structlog.get_logger(__name__)
 

@@ -28,9 +28,15 @@ from runlane.work.registry import build_payload_validator, require_kind
 from runlane.work.retry_backoff import retry_delay
 from runlane.work.runner.process import HandlerProcess
 from runlane.work.states import INTERRUPTED, INTERRUPTED_ERROR, SKIPPED, SNOOZE_LIMIT
+from runlane_sdk._transport.protocol import (
+    AttemptRequest,
+    FailureMessage,
+    FollowUpSpec,
+    ReadyMessage,
+    SuccessMessage,
+)
+from runlane_sdk._values.json_limits import find_unstorable
 from runlane_sdk.errors import TransientError
-from runlane_sdk.json_limits import find_unstorable
-from runlane_sdk.protocol import AttemptRequest, FailureMessage, FollowUpSpec, ReadyMessage, SuccessMessage
 from runlane_sdk.snoozes import SnoozeLimitReached
 
 _MAX_MESSAGE: Final = 2_000

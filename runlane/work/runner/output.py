@@ -10,7 +10,7 @@ from typing import Final
 import structlog
 
 from runlane.work.logs import AttemptLog
-from runlane_sdk.protocol import LOG_PREFIX, LogRecord, build_attempt_mark, build_log_record
+from runlane_sdk._transport.protocol import LOG_PREFIX, LogRecord, build_attempt_mark, build_log_record
 
 log = structlog.get_logger(__name__)
 

@@ -12,7 +12,7 @@ from api.rate_limits import RateLimiter
 from runlane.cli.errors import ExitCode
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from runlane_sdk.rest import RestClient
+from runlane_sdk._transport.rest import RestClient
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, open_api, served
 from tests.support.cli import Terminal
 from tests.support.console.client import anonymous, signed_in
@@ -77,7 +77,7 @@ async def test_cli_waits_for_retry_after_within_a_bound(
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         write = await terminal.run("admin", "member", "invite", "bo@acme.test")
         download = await terminal.run("report", "--output", "report.html")
-        monkeypatch.setattr("runlane_sdk.rest._MAX_RATE_LIMIT_WAIT_S", 59)
+        monkeypatch.setattr("runlane_sdk._transport.rest._MAX_RATE_LIMIT_WAIT_S", 59)
         refused = await terminal.run("admin", "member", "list")
 
     assert (write.code, download.code, refused.code, waits) == (0, 0, ExitCode.REFUSED, [60, 60])

@@ -32,7 +32,7 @@ async def test_fields_are_the_body_of_a_write(terminal: Terminal) -> None:
 async def test_fields_join_the_query_of_a_read_and_pages_are_followed(
     terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runlane_sdk.rest._PAGE_SIZE", 2)
+    monkeypatch.setattr("runlane_sdk._transport.rest._PAGE_SIZE", 2)
     await terminal.run("target", "create", "a.test", "b.test", "c.test", "d.test")
     request = "GET targets?target=a.test -f target=b.test -f target=c.test -F limit=2"
 

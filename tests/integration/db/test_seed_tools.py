@@ -5,7 +5,7 @@ import pytest
 from runlane.db.connection import Pool
 from runlane.maintenance.migrate import seed_tools
 from runlane.scanning.catalog import TOOLS
-from runlane_sdk.step_graph import WorkflowTool
+from runlane_sdk._engine.step_graph import WorkflowTool
 
 pytestmark = pytest.mark.integration
 

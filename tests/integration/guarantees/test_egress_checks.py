@@ -11,7 +11,7 @@ import pytest
 from runlane.clients.egress_policy import DeliveryRejected, EgressPolicy
 from runlane.clients.ssrf_guard import GuardedBackend, open_client
 from runlane.db.connection import Pool
-from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
+from runlane.registry.scan_jobs.claims import ClaimRequest, claim_jobs
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.probes.egress import Egress, Scope
 from runlane.scanning.probes.job import EgressDenied, ProbeOptions

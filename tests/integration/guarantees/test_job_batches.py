@@ -22,11 +22,11 @@ from runlane.maintenance import recovery
 from runlane.maintenance.model import SweepPart
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.fleet.presence import handle_lost_workers
-from runlane.registry.jobs.finalization import MAX_MERGE_FAILURES, BatchEnding
 from runlane.registry.runs.advance import AdvanceRequest
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.rerun import remerge_job
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.finalization import MAX_MERGE_FAILURES, BatchEnding
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.settings import Settings

@@ -17,10 +17,11 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.clients.storage import Storage
 from runlane.db import locks
 from runlane.db.connection import Connection, Pool
-from runlane.registry.jobs import finalization, workflow_jobs
-from runlane.registry.jobs.finalization import BatchEnding, OpenAttempt
-from runlane.registry.jobs.staging import stage_results
+from runlane.registry.jobs import workflow_jobs
 from runlane.registry.runs.cancel import cancel_jobs
+from runlane.registry.scan_jobs import finalization
+from runlane.registry.scan_jobs.finalization import BatchEnding, OpenAttempt
+from runlane.registry.scan_jobs.staging import stage_results
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.settings import Settings
 from tests.support.guards import (

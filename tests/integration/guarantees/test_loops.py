@@ -14,7 +14,7 @@ from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection, Pool
 from runlane.db.parking import Loop
 from runlane.inventory.projects import membership
-from runlane.registry.runs import events as run_events
+from runlane.registry.scan_jobs import events as run_events
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.guards import (
     Crash,

@@ -134,7 +134,7 @@ async def test_one_wake_up_announces_the_scan_of_every_target(
     async def wake_once(_pool: Pool, _channel: str, step: Any, *_: object) -> None:
         await step()
 
-    monkeypatch.setattr("runlane.registry.runs.events.TARGETS_PER_CHUNK", 2)
+    monkeypatch.setattr("runlane.registry.scan_jobs.events.TARGETS_PER_CHUNK", 2)
     monkeypatch.setattr(backlogs, "run_on_notify", wake_once)
     await dispatched_run(pool, idle_harness.workspace_id, RunShape("dnsprobe", jobs_each=5))
 

@@ -23,10 +23,11 @@ from runlane.registry.automation import firings
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.states import RunVerb
-from runlane.registry.runs import service, shards
+from runlane.registry.runs import service
 from runlane.registry.runs.advance import AdvanceRequest
 from runlane.registry.runs.cancel import cancel_open_steps
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs import shards
 from runlane.work.applications import register_kinds
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.bus.event_bus import cancelled

@@ -13,7 +13,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db.connection import Pool
 from runlane.registry.fleet import credentials, presence, service
-from runlane.registry.jobs import logs
+from runlane.registry.scan_jobs import logs
 from tests.support.api_harness import ApiHarness, assert_problem
 from tests.support.api_resources import worker_bodies
 from tests.support.costly_requests import enroll, worker_headers

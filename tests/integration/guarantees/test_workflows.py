@@ -10,7 +10,7 @@ import pytest
 from runlane.registry.releases.registrations import Registrar
 from runlane.registry.runs import task_functions
 from runlane.work import queries
-from runlane_sdk.protocol import WorkflowSpec
+from runlane_sdk._transport.protocol import WorkflowSpec
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.run_harness import RunHarness

@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 
 from runlane.maintenance.restore import hold_work
-from runlane.registry.jobs import rotation
+from runlane.registry.scan_jobs import rotation
 from runlane.scanning.tools.checks import builtin_checks, get_release
 from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
 from tests.support.api_harness import ApiHarness, Caller

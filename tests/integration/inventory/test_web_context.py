@@ -2,7 +2,7 @@
 
 import pytest
 
-from runlane.registry.jobs.web_context import get_web_context
+from runlane.registry.scan_jobs.web_context import get_web_context
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
 from tests.support.registry.merge_harness import MergeHarness

@@ -51,9 +51,9 @@ from runlane.work.claims import claim_items
 from runlane.work.model import WorkClaimRequest
 from runlane.work.runner.liveness import hold_lock, recover_dead_workers
 from runlane.work.triggers import enqueue_scheduled
+from runlane_sdk._transport.protocol import WorkflowSpec
 from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.kinds import Payload, WorkKind
-from runlane_sdk.protocol import WorkflowSpec
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.bus.event_bus import cancelled, produce, running
 from tests.support.bus.inboxes import sequence_events

@@ -14,7 +14,7 @@ from runlane.db.connection import Pool
 from runlane.maintenance import recovery
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.maintenance.workers import record_replica_health
-from runlane.registry.jobs.claims import ClaimedJobRow
+from runlane.registry.scan_jobs.claims import ClaimedJobRow
 from runlane.settings import Settings
 from tests.support.api_harness import open_api
 from tests.support.registry.dispatched_run import DispatchedRun, RunShape, dispatched_run

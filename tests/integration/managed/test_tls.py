@@ -20,8 +20,8 @@ from runlane.db.connection import Pool
 from runlane.local.doctor.temporal import check_gateway
 from runlane.local.embedded.supervisor import Stack
 from runlane.settings import Settings
+from runlane_sdk._transport.rest import RestClient
 from runlane_sdk.errors import ApiError
-from runlane_sdk.rest import RestClient
 from tests.support.api_keys import operator
 from tests.support.health import run_check
 from tests.support.paths import ROOT
@@ -154,7 +154,7 @@ def test_sdk_verifies_the_api_with_the_authority(
     port, upstream = free_port(), free_port()
     url = f"https://{LOOPBACK}:{port}"
     servers = f"server {{ listen {LOOPBACK}:{upstream}; return 200 '{{}}'; }}"
-    monkeypatch.setattr("runlane_sdk.rest._RETRY_DELAYS_S", ())
+    monkeypatch.setattr("runlane_sdk._transport.rest._RETRY_DELAYS_S", ())
     with run_nginx(tmp_path, servers + http_front(port, f"http://{LOOPBACK}:{upstream}", authority.issue())):
         with RestClient(url, "key") as client:
             assert client.get("/") == {}

@@ -13,8 +13,8 @@ from runlane.work.model import new_item
 from runlane.work.runner.committer import Committer
 from runlane.work.runner.in_flight import InFlightItem
 from runlane_sdk import TransientError
+from runlane_sdk._transport.protocol import SuccessMessage, WriteSpec
 from runlane_sdk.kinds import DEFAULT_LEASE
-from runlane_sdk.protocol import SuccessMessage, WriteSpec
 from tests.support.databases import Database
 from tests.support.paths import ROOT
 from tests.support.work import atomic_handlers

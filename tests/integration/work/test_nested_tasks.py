@@ -16,7 +16,7 @@ from runlane.processes.queue_worker import build_functions
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane.work.model import keep_floats
-from runlane_sdk.round_trip import as_stored
+from runlane_sdk._values.round_trip import as_stored
 from tests.support.paths import ROOT
 from tests.support.waiting import until
 from tests.support.work import nested_tasks

@@ -15,8 +15,8 @@ from runlane.core.crypto import Keyring
 from runlane.core.errors import Invalid, Unavailable
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs.claims import ClaimRequest, attach_secrets, claim_jobs
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.claims import ClaimRequest, attach_secrets, claim_jobs
 from runlane.settings import Settings
 from runlane.workspaces import secrets
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, open_api, served

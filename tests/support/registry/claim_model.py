@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.jobs.claims import ClaimRequest, ClaimResult, claim_jobs
+from runlane.registry.scan_jobs.claims import ClaimRequest, ClaimResult, claim_jobs
 from tests.support.factories import insert_network
 
 PRIORITIES = st.integers(0, 4)

@@ -10,9 +10,9 @@ from uuid import UUID
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.definitions.service import read_definition
-from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.runs.service import RunOwner
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.dispatch import DispatchRequest, next_batches
 from tests.support.registry.run_changes import adopt_run
 
 _CALLS = count(1)

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from runlane.work.model import ClaimedItem
-from runlane_sdk.step_graph import find_upstream
+from runlane_sdk._engine.step_graph import find_upstream
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.step_cases import ELEMENTS, Job, Ledger
 from tests.support.registry.task_steps import echo

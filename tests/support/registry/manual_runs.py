@@ -18,7 +18,7 @@ from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.model import ClaimedItem
 from runlane.work.runner.in_flight import build_request
 from runlane_sdk import task
-from runlane_sdk.step_payloads import read_step_payload
+from runlane_sdk.runner.step_payloads import read_step_payload
 from tests.support.api_harness import Caller
 from tests.support.registry.run_changes import adopt_run, advance_run
 from tests.support.registry.task_steps import CLAIM, Runs, advance_changed_steps, echo, read_key

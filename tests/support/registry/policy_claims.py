@@ -6,8 +6,8 @@ from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.admission import admit_chunk
-from runlane.registry.jobs.claims import ClaimRequest, ClaimResult, claim_jobs
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.claims import ClaimRequest, ClaimResult, claim_jobs
 from tests.support.scanner.scan_host import enroll
 
 _DISPATCH_ALL = """

@@ -7,8 +7,8 @@ import pytest
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from tests.support.factories import insert_target
 from tests.support.scanner.scan_host import FakeScanWorker
 
@@ -54,7 +54,7 @@ async def create_batches(
 
 def keep_port_ranges_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let one `portprobe` job take all ports, so that it needs a large share."""
-    for module in ("runlane.scanning.tools.workloads", "runlane.registry.jobs.port_jobs"):
+    for module in ("runlane.scanning.tools.workloads", "runlane.registry.scan_jobs.port_jobs"):
         monkeypatch.setattr(f"{module}.PORTS_PER_JOB", 65_535)
 
 

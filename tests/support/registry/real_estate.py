@@ -23,10 +23,10 @@ from temporalio import activity
 from temporalio.worker import Worker
 
 from runlane.core import names
-from runlane.registry.jobs.claims import ClaimResult
-from runlane.registry.jobs.staging import JobOutcome, ResultSubmission
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.start import RunRequest, StartRun, resolve_request, start_run
+from runlane.registry.scan_jobs.claims import ClaimResult
+from runlane.registry.scan_jobs.staging import JobOutcome, ResultSubmission
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.probes import banners, exchanges, port_discovery
 from runlane.scanning.probes.egress import Egress

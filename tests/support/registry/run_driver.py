@@ -11,9 +11,9 @@ from activities.results import EndedBatch, FinalizeInput, ResultActivities
 from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.jobs.claims import ClaimedJobRow
-from runlane.registry.jobs.dispatch import Dispatch, DispatchRequest, DispatchResult, next_batches
-from runlane.registry.jobs.finalization import BatchEnding
+from runlane.registry.scan_jobs.claims import ClaimedJobRow
+from runlane.registry.scan_jobs.dispatch import Dispatch, DispatchRequest, DispatchResult, next_batches
+from runlane.registry.scan_jobs.finalization import BatchEnding
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker
 

@@ -14,8 +14,8 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.definitions.permission import check_cancel_permission
 from runlane.registry.lifecycle.rerun_plans import RerunPlan, plan_rerun
 from runlane.registry.lifecycle.states import RUNS, STEPS, RunStatus, StepStatus
-from runlane_sdk import step_graph
-from runlane_sdk.step_graph import CancelOutcome, StartedTasks, Step, StepCounts
+from runlane_sdk._engine import step_graph
+from runlane_sdk._engine.step_graph import CancelOutcome, StartedTasks, Step, StepCounts
 from tests.support.registry.step_cases import ELEMENTS, Ending, Job, Outcome, Rerun, State
 
 

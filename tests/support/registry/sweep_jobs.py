@@ -1,7 +1,7 @@
 """Claim and complete jobs in tests of sweeps."""
 
 from runlane.db.connection import Pool
-from runlane.registry.jobs.claims import ClaimedJobRow
+from runlane.registry.scan_jobs.claims import ClaimedJobRow
 from tests.support.registry.dispatched_run import DispatchedRun
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker
 

@@ -20,7 +20,7 @@ from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext
 from runlane.work.model import ClaimedItem, WorkClaimRequest
-from runlane_sdk.discovery import find_handlers
+from runlane_sdk._discovery import find_handlers
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.factories import LOCATE_FINDINGS
 from tests.support.registry.run_harness import RunHarness

@@ -20,8 +20,8 @@ from temporalio.worker import Worker
 from runlane.clients.storage import Storage, object_key
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.jobs.claims import ClaimedJobRow, ClaimRequest, ClaimResult, claim_jobs
-from runlane.registry.jobs.staging import (
+from runlane.registry.scan_jobs.claims import ClaimedJobRow, ClaimRequest, ClaimResult, claim_jobs
+from runlane.registry.scan_jobs.staging import (
     JobOutcome,
     ObjectRef,
     ResultSubmission,

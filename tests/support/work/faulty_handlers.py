@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from runlane_sdk import FollowUpOptions, HandlerContext, Payload, WorkKind, handler
-from runlane_sdk.protocol import frame
+from runlane_sdk._transport.protocol import frame
 
 GARBAGE = {
     "no_frame": b"this is no frame",

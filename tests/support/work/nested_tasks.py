@@ -65,7 +65,7 @@ def list_runs() -> None:
 
 @task
 def load_profile_in_subprocess() -> str:
-    program = "from runlane_sdk.rest import load_profile; load_profile()"
+    program = "from runlane_sdk._transport.rest import load_profile; load_profile()"
     return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False).stderr
 
 

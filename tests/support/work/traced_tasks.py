@@ -11,8 +11,8 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
 from runlane_sdk import current_context, task
+from runlane_sdk._transport.rest import HANDLER_MARKER_ENV
 from runlane_sdk.events import ApplicationEmitted
-from runlane_sdk.rest import HANDLER_MARKER_ENV
 
 if HANDLER_MARKER_ENV in os.environ:  # Not in the test's own process.
     trace.set_tracer_provider(TracerProvider())

@@ -21,7 +21,7 @@ from runlane.work.model import NewItem
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from runlane.work.runner.process import Program
 from runlane.work.runner.programs import built_in_program
-from runlane_sdk.discovery import find_handlers
+from runlane_sdk._discovery import find_handlers
 from runlane_sdk.kinds import KindSpec
 from tests.support.paths import ROOT
 from tests.support.tuned_cli import ENTRY_POINT

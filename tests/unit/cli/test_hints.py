@@ -9,8 +9,8 @@ from runlane.cli.client import ClientProfile, write_profile
 from runlane.core.errors import Invalid
 from runlane.local.embedded.state import StackState, prepare_folder
 from runlane.registry.definitions.model import parse_definition
-from runlane_sdk.json_schemas import list_schema_errors
-from runlane_sdk.rest import PROFILE_FILE, state_dir
+from runlane_sdk._transport.rest import PROFILE_FILE, state_dir
+from runlane_sdk._values.json_schemas import list_schema_errors
 from tests.support.cli import run_cli
 
 CLOSED = "http://127.0.0.1:1"
@@ -20,7 +20,7 @@ CLOSED = "http://127.0.0.1:1"
 def subfolder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder below that of a stopped installation."""
     monkeypatch.delenv("RUNLANE_STATE_DIR", raising=False)
-    monkeypatch.setattr("runlane_sdk.rest._RETRY_DELAYS_S", ())
+    monkeypatch.setattr("runlane_sdk._transport.rest._RETRY_DELAYS_S", ())
     folder = prepare_folder(tmp_path / ".runlane")
     StackState.load(folder).save()
     write_profile(folder / PROFILE_FILE, ClientProfile(CLOSED, "key", enrollment_key="local"))

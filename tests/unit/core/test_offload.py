@@ -18,7 +18,7 @@ from runlane.core.offload import (
     run_in_child,
     run_in_thread,
 )
-from runlane_sdk.json_limits import find_unstorable
+from runlane_sdk._values.json_limits import find_unstorable
 from tests.support.waiting import until
 
 

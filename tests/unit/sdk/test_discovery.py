@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from runlane_sdk import InvalidInput
-from runlane_sdk.discovery import find_handlers, find_workflows
+from runlane_sdk._discovery import find_handlers, find_workflows
 
 FACTORY = """
 from runlane_sdk import Workflow

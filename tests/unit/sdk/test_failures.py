@@ -21,7 +21,7 @@ from pydantic import BaseModel, ValidationError
 from runlane.core.errors import Conflict, Defect, Invalid, Unavailable
 from runlane.work.retry_backoff import retry_delay
 from runlane_sdk import PermanentError, TransientError
-from runlane_sdk.failures import classify
+from runlane_sdk._transport.failures import classify
 
 
 class Page(BaseModel):

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from runlane_sdk import InvalidInput, task
-from runlane_sdk.identity import read_project_name
+from runlane_sdk._transport.identity import read_project_name
 
 SCRIPT = "from runlane_sdk import task\n@task\ndef purge(): ...\nprint(purge.kind.name, purge.kind.function)"
 

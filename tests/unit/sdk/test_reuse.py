@@ -8,8 +8,8 @@ import pytest
 from pydantic import BaseModel
 
 from runlane_sdk import Client, Workflow
+from runlane_sdk._engine.run_keys import digest_input
 from runlane_sdk.errors import ApiError, InvalidInput
-from runlane_sdk.run_keys import digest_input
 from runlane_sdk.testing import runlane_event_loop, runlane_queue  # noqa: F401
 from runlane_sdk.workflows import DECLARED
 

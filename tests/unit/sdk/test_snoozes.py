@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from runlane_sdk import Client, InvalidInput, PermanentError, Snooze, Workflow, current_context, task
-from runlane_sdk.protocol import build_failure
+from runlane_sdk._transport.protocol import build_failure
 from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("runlane_queue")

@@ -15,7 +15,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from websockets.exceptions import ConnectionClosedError
 from websockets.frames import Close
 
-from runlane_sdk.failures import classify
+from runlane_sdk._transport.failures import classify
 
 METHOD = "/test.Service/Abort"
 NO_PROXY = [("grpc.enable_http_proxy", 0)]

@@ -33,10 +33,10 @@ from runlane_sdk import (
     task,
     testing,
 )
-from runlane_sdk.discovery import find_handlers
+from runlane_sdk._discovery import find_handlers
+from runlane_sdk._transport.protocol import build_failure
+from runlane_sdk._transport.rest import parse_sse
 from runlane_sdk.models import Run, RunStep
-from runlane_sdk.protocol import build_failure
-from runlane_sdk.rest import parse_sse
 from runlane_sdk.steps import StepTask
 from runlane_sdk.testing import InlineQueue
 from tests.support.guides import read_examples

@@ -8,8 +8,8 @@ import pytest
 from runlane.registry.inspection.outcome import summarize_error
 from runlane.work.model import clean_error
 from runlane.work.runner.in_flight import describe_failure
-from runlane_sdk.protocol import build_failure
-from runlane_sdk.tracebacks import format_traceback
+from runlane_sdk._transport.protocol import build_failure
+from runlane_sdk._transport.tracebacks import format_traceback
 from tests.support.paths import ROOT
 
 ROW: dict[str, str] = {}

@@ -5,7 +5,7 @@ from concurrent.futures import Future
 import pytest
 
 from runlane_sdk import PermanentError, Skip, TransientError, task
-from runlane_sdk.protocol import build_failure
+from runlane_sdk._transport.protocol import build_failure
 
 
 @pytest.mark.parametrize(

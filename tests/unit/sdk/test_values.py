@@ -458,7 +458,7 @@ def test_values_are_stored_as_on_a_server() -> None:
 
 
 def test_schema_that_cannot_be_checked_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("runlane_sdk.json_schemas._HAS_JSONSCHEMA", False)
+    monkeypatch.setattr("runlane_sdk._values.json_schemas._HAS_JSONSCHEMA", False)
     flow = Workflow("tree", Node)
     flow.step(lambda: None, step_id="act")
 
@@ -491,7 +491,9 @@ def test_credential_in_a_default_stays_in_the_worker() -> None:
 def test_data_that_imitates_a_tag_creates_no_object(
     forged: Any, annotation: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runlane_sdk.snapshots._Reader._find_class", find_class := Mock(return_value=Box))
+    monkeypatch.setattr(
+        "runlane_sdk._values.snapshots._Reader._find_class", find_class := Mock(return_value=Box)
+    )
     flow = Workflow("forged")
     sent = flow.receive("sent", dict)
 

@@ -29,8 +29,8 @@ from runlane_sdk import (
     Workflow,
     task,
 )
-from runlane_sdk.annotations import may_fit
-from runlane_sdk.discovery import find_handlers, find_workflows
+from runlane_sdk._discovery import find_handlers, find_workflows
+from runlane_sdk._values.annotations import may_fit
 from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
 from tests.support.paths import ROOT
 

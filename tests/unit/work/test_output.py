@@ -8,7 +8,7 @@ from structlog.testing import capture_logs
 
 from runlane.work.logs import MAX_LOG_CHARS
 from runlane.work.runner import output
-from runlane_sdk.protocol import build_attempt_mark
+from runlane_sdk._transport.protocol import build_attempt_mark
 
 
 def test_flood_is_limited_and_counted() -> None:

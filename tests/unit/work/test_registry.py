@@ -11,9 +11,9 @@ from runlane.work.kinds import AnyKind
 from runlane.work.payloads import Refs
 from runlane.work.registry import require_kind, validate_payload
 from runlane_sdk import InvalidInput, Payload, WorkKind
-from runlane_sdk.codec import MAX_VALUE_BYTES
+from runlane_sdk._values.codec import MAX_VALUE_BYTES
+from runlane_sdk._values.validation import MAX_ERRORS
 from runlane_sdk.kinds import split_defaults
-from runlane_sdk.validation import MAX_ERRORS
 
 
 class Letter(Payload):

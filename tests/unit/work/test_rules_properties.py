@@ -13,8 +13,8 @@ from runlane.work.registry import validate_payload
 from runlane.work.retry_backoff import BASE_DELAY, MAX_DELAY, retry_delay
 from runlane.work.states import WORK_ITEMS, WorkStatus, WorkVerb
 from runlane_sdk import FollowUp, FollowUpOptions, Payload, WorkKind
+from runlane_sdk._transport.failures import MAX_REQUESTED_DELAY, classify
 from runlane_sdk.effects import AttemptEffects
-from runlane_sdk.failures import MAX_REQUESTED_DELAY, classify
 
 PHRASES = st.sampled_from(
     [

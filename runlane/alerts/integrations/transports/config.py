@@ -8,7 +8,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, StringConstraints, V
 from runlane.alerts.integrations.transports.transport import Endpoint
 from runlane.clients.egress_policy import DeliveryRejected, EgressPolicy
 from runlane.core.errors import Invalid
-from runlane_sdk.validation import field_errors
+from runlane_sdk._values.validation import field_errors
 
 
 class TransportConfig(BaseModel):

@@ -11,7 +11,7 @@ _AUDIT: Final = "runlane.bridge.bus.audit"
 _RUNS: Final = "runlane.registry.runs.service"
 _MEMBERSHIPS: Final = "runlane.inventory.projects.membership"
 _PROJECTS: Final = "runlane.inventory.projects.service"
-_PROJECT_RUNS: Final = "runlane.registry.runs.events"
+_PROJECT_RUNS: Final = "runlane.registry.scan_jobs.events"
 _CANCEL: Final = "runlane.registry.runs.cancel"
 
 

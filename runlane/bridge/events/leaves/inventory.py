@@ -10,7 +10,7 @@ from runlane.bridge.events.policy import Severity
 _AUDIT: Final = "runlane.bridge.bus.audit"
 _BUILDERS: Final = "runlane.inventory.events"
 _REMINDERS: Final = "runlane.inventory.projects.reminders"
-_SCANS: Final = "runlane.registry.runs.events"
+_SCANS: Final = "runlane.registry.scan_jobs.events"
 _TRANSITIONS: Final = "runlane.inventory.findings.transitions"
 _TRIAGE: Final = "runlane.inventory.findings.triage"
 

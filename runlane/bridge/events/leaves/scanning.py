@@ -48,7 +48,7 @@ class JobEvents(Branch):
         "job.created", scanning.JobCreated, Severity.NONE, "runlane.registry.jobs.admission"
     )
     started: Final = transient(
-        "job.started", scanning.JobStarted, Severity.NONE, "runlane.registry.jobs.claims"
+        "job.started", scanning.JobStarted, Severity.NONE, "runlane.registry.scan_jobs.claims"
     )
     completed: Final = transient("job.completed", scanning.JobCompleted, Severity.NONE, _FINALIZE)
     failed: Final = transient("job.failed", scanning.JobFailed, Severity.INFO, _FINALIZE, outbound=True)

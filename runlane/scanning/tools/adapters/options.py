@@ -20,8 +20,8 @@ from runlane.scanning.tools.login_sites import MAX_LOGIN_SITES, parse_login_site
 from runlane.scanning.tools.paths import MAX_START_URLS, read_excluded_paths
 from runlane.scanning.tools.portlists import parse_ports
 from runlane.scanning.tools.urls import parse_url
-from runlane_sdk.secret_refs import is_reference
-from runlane_sdk.validation import field_errors
+from runlane_sdk._engine.secret_refs import is_reference
+from runlane_sdk._values.validation import field_errors
 
 MAX_PROVIDERS: Final = 100
 MAX_KEYS: Final = 10

@@ -22,7 +22,7 @@ from runlane.scanning.tools.checks.model import (
     render,
 )
 from runlane.scanning.tools.portlists import MAX_PORT
-from runlane_sdk.validation import field_errors
+from runlane_sdk._values.validation import field_errors
 
 MAX_CUSTOM_CHECKS: Final = 100
 MAX_FILE_BYTES: Final = 16_384

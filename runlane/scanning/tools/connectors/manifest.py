@@ -37,7 +37,7 @@ from runlane.scanning.tools.connectors.options import (
 )
 from runlane.scanning.tools.connectors.records import RecordReader, job_line
 from runlane.scanning.tools.products import normalize_service
-from runlane_sdk.validation import StrictModel
+from runlane_sdk._values.validation import StrictModel
 
 MAX_SOURCE_BYTES: Final = 64 * 1024
 MAX_BATCH_S: Final = 86_400

@@ -22,7 +22,7 @@ from runlane.scanning.tools.adapters.options import (
     integer,
 )
 from runlane.scanning.tools.portlists import format_ports
-from runlane_sdk.validation import StrictModel, raise_nested
+from runlane_sdk._values.validation import StrictModel, raise_nested
 
 _MAX_INTEGER: Final = 2**31 - 1
 _Integer = Annotated[int, Field(ge=0, le=_MAX_INTEGER)]

@@ -20,8 +20,8 @@ from runlane.registry.releases.registrations import RESTART_NOTICE, Registrar, S
 from runlane.work.applications import register_kinds
 from runlane.workspaces.api_keys import NewKey, create_key
 from runlane_sdk import Workflow
+from runlane_sdk._transport.protocol import WorkflowSpec
 from runlane_sdk.kinds import OpenPayload, WorkKind
-from runlane_sdk.protocol import WorkflowSpec
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.cli import Terminal
 from tests.support.console.client import links_of, signed_in, text_of

@@ -8,7 +8,7 @@ import pytest
 
 from runlane.core import names
 from runlane.core.errors import Forbidden, Invalid, Unavailable
-from runlane.registry.jobs import claims, staging
+from runlane.registry.scan_jobs import claims, staging
 from runlane.scanning.protocol import ClaimedBatch, StageResponse
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.scanner.worker_host import dispatch, joined_host, package

@@ -13,11 +13,11 @@ from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.fleet.routing import load_routes
 from runlane.registry.inspection.explain import explain_job
-from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.registry.lifecycle.states import Priority
-from runlane.registry.runs.plan import build_plan, draft_run
 from runlane.registry.runs.service import RunOwner
 from runlane.registry.runs.start import RunRequest, StartRun, start_run
+from runlane.registry.scan_jobs.dispatch import DispatchRequest, DispatchResult, next_batches
+from runlane.registry.scans.plan import build_plan, draft_run
 from runlane_sdk import Scope
 from tests.support.factories import insert_target
 from tests.support.registry.run_changes import adopt_run

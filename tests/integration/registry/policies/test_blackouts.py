@@ -12,10 +12,10 @@ from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
 from runlane.inventory.scopes import find_protecting_policy
 from runlane.registry.inspection.explain import explain_job
-from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.registry.policies.blackout_windows import OneOffPeriod
 from runlane.registry.policies.blackouts import NewWindow, create_window, defer_dispatched_jobs, delete_window
 from runlane.registry.policies.pauses import NewPause, create_pause, end_pause
+from runlane.registry.scan_jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane_sdk import Scope
 from tests.support.api_harness import ApiHarness, assert_problem
 from tests.support.registry.dispatched_run import OWNER, DispatchedRun, RunShape, dispatched_run

@@ -8,8 +8,8 @@ import pytest
 from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.jobs.finalization import BatchEnding
 from runlane.registry.lifecycle.states import Priority
+from runlane.registry.scan_jobs.finalization import BatchEnding
 from runlane.settings import Settings
 from tests.support.registry.dispatched_run import DispatchedRun, RunShape, dispatched_run
 from tests.support.registry.run_driver import RunDriver

@@ -7,7 +7,7 @@ import pytest
 
 from runlane.clients.storage import Storage
 from runlane.db.connection import Pool
-from runlane.registry.jobs.staging import JobOutcome, ResultSubmission
+from runlane.registry.scan_jobs.staging import JobOutcome, ResultSubmission
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, assert_problem

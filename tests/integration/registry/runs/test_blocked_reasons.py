@@ -6,9 +6,9 @@ from uuid import UUID
 import pytest
 
 from runlane.maintenance import recovery
-from runlane.registry.jobs import dispatch
 from runlane.registry.lifecycle import metrics
 from runlane.registry.runs.advance import AdvanceRequest
+from runlane.registry.scan_jobs import dispatch
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.run_changes import advance_run
 from tests.support.registry.task_steps import Runs, echo

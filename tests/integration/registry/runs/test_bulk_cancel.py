@@ -18,10 +18,10 @@ from runlane.db.connection import Pool
 from runlane.local.embedded.supervisor import Stack
 from runlane.registry.bulk import job_operations
 from runlane.registry.bulk.job_operations import CancelFilter, abort, advance, begin_cancel
-from runlane.registry.jobs import finalization
 from runlane.registry.runs import cancel
 from runlane.registry.runs import service as run_service
 from runlane.registry.runs.cancel import cancel_job
+from runlane.registry.scan_jobs import finalization
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.settings import Settings
 from tests.support.databases import Database, open_loader

@@ -17,12 +17,12 @@ from runlane.core.errors import Conflict
 from runlane.db.connection import Pool
 from runlane.registry.bulk.job_operations import abort, advance
 from runlane.registry.inspection.explain import explain_job
-from runlane.registry.jobs import finalization
-from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
-from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.runs import cancel as run_cancel
 from runlane.registry.runs.cancel import CancelResult, cancel_run, cancel_step
+from runlane.registry.scan_jobs import finalization
+from runlane.registry.scan_jobs.claims import ClaimRequest, claim_jobs
+from runlane.registry.scan_jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.scanning.tools.outcomes import Outcome
 from tests.support.factories import insert_pending_run
 from tests.support.registry.dispatched_run import OWNER, RunShape, dispatched_run

@@ -12,7 +12,7 @@ from runlane.registry.automation import timeouts
 from runlane.registry.releases.registrations import Registrar
 from runlane.registry.runs import cancel, children
 from runlane.work.model import ClaimedItem
-from runlane_sdk.protocol import WorkflowSpec
+from runlane_sdk._transport.protocol import WorkflowSpec
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.manual_runs import Flow, expire_runs
 from tests.support.registry.task_steps import echo

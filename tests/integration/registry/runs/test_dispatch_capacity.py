@@ -8,8 +8,8 @@ import pytest
 
 from runlane.core.config import DispatchLimits
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.claims import ClaimedJobRow
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, enroll
 

@@ -16,10 +16,10 @@ from benchmarks.histories import fetch_histories
 from benchmarks.large_report import MAX_EVENTS, MAX_PARENT_EVENTS
 from runlane.core.config import DispatchLimits
 from runlane.db.connection import Pool
-from runlane.registry.jobs import dispatch
-from runlane.registry.jobs.claims import ClaimedJobRow
-from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs import dispatch
+from runlane.registry.scan_jobs.claims import ClaimedJobRow
+from runlane.registry.scan_jobs.dispatch import DispatchRequest, next_batches
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.run_changes import adopt_run
 from tests.support.registry.run_harness import RunHarness, graph

@@ -10,10 +10,10 @@ from runlane.core.names import run_workflow_id
 from runlane.db.connection import Pool
 from runlane.inventory.lists.queries import InventoryFilter
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs.finalization import BatchEnding
 from runlane.registry.runs.lookups import load_steps
 from runlane.registry.runs.service import RunState, resync_run
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.finalization import BatchEnding
 from runlane.reports.model import Report, build_report
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import Outcome

@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from runlane.core.config import DispatchLimits
-from runlane.registry.jobs.claims import ClaimedJobRow
+from runlane.registry.scan_jobs.claims import ClaimedJobRow
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
 

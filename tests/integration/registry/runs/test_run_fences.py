@@ -12,11 +12,11 @@ from runlane.bridge.bus.audit import StepIdentity
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.registry.jobs.admission import admit_chunk
-from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
-from runlane.registry.jobs.finalization import BatchEnding
-from runlane.registry.jobs.staging import StagingResult, stage_results
 from runlane.registry.runs.cancel import cancel_step
 from runlane.registry.runs.service import RunOwner
+from runlane.registry.scan_jobs.dispatch import DispatchRequest, DispatchResult, next_batches
+from runlane.registry.scan_jobs.finalization import BatchEnding
+from runlane.registry.scan_jobs.staging import StagingResult, stage_results
 from tests.support.registry.run_changes import adopt_run
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll

@@ -12,7 +12,7 @@ import pytest
 from runlane.core.errors import Forbidden
 from runlane.registry.runs.input_validation import accept_snapshot
 from runlane_sdk import Client, RunHandle
-from runlane_sdk.snapshots import take_snapshot
+from runlane_sdk._values.snapshots import take_snapshot
 from runlane_sdk.testing import runlane_event_loop, runlane_queue  # noqa: F401
 from tests.support.paths import ROOT
 from tests.support.registry import booking_workflow as app

@@ -22,7 +22,8 @@ from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
 from runlane.work.model import ClaimRef
 from runlane.work.states import SKIPPED
-from runlane_sdk import CancelOutcome, Client, PermanentError, RunHandle, Skip, current_step, step_graph, task
+from runlane_sdk import CancelOutcome, Client, PermanentError, RunHandle, Skip, current_step, task
+from runlane_sdk._engine import step_graph
 from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.manual_runs import Flow, expire_runs

@@ -11,7 +11,7 @@ from lanes.tasks import backlogs
 from runlane.bridge.bus import outbox
 from runlane.db.connection import Pool
 from runlane.registry.lifecycle.states import RunVerb
-from runlane.registry.runs import events as run_events
+from runlane.registry.scan_jobs import events as run_events
 from runlane.settings import Settings
 from runlane.workspaces.service import WorkspacePolicy, allow_networks, update_policy
 from tests.support.bus import inboxes

@@ -14,7 +14,7 @@ from runlane.core.schedule_spec import (
     parse_timing,
     validate_spec,
 )
-from runlane_sdk.cron import parse_cron
+from runlane_sdk._engine.cron import parse_cron
 
 NOW = datetime(2026, 11, 30, 12, 0, tzinfo=UTC)
 

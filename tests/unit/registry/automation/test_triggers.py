@@ -5,7 +5,7 @@ import pytest
 from runlane.bridge.events.catalog import LEAVES
 from runlane.core.errors import Invalid
 from runlane.registry.definitions.model import parse_definition
-from runlane_sdk.definitions.triggers import TRIGGER_EVENTS
+from runlane_sdk._engine.definitions.triggers import TRIGGER_EVENTS
 
 JOBS = {"a": {"run": "noop"}}
 

@@ -6,7 +6,7 @@ from runlane.core.errors import Invalid
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import MAX_SOURCE_BYTES, connector_slugs, parse_definition
 from runlane.scanning.catalog import TOOLS
-from runlane_sdk.definitions.model import MAX_OPTIONS_BYTES
+from runlane_sdk._engine.definitions.model import MAX_OPTIONS_BYTES
 
 
 def definition_errors(source: bytes | str | dict[str, object]) -> dict[str, str]:

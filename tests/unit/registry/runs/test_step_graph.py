@@ -10,7 +10,7 @@ from runlane.core.errors import Conflict
 from runlane.registry.lifecycle.batch_sizes import BatchLimits, batch_size, min_batch_size, start_to_close
 from runlane.registry.lifecycle.rerun_plans import plan_job_rerun, plan_rerun, update_undos
 from runlane.registry.lifecycle.states import RunVerb, StepStatus, StepVerb
-from runlane_sdk.step_graph import (
+from runlane_sdk._engine.step_graph import (
     Condition,
     Step,
     StepCounts,

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from runlane.registry.lifecycle.states import STEPS, RunVerb, StepStatus, StepVerb
-from runlane_sdk.step_graph import Step, decide_run_end, ready_steps, unreachable_steps
+from runlane_sdk._engine.step_graph import Step, decide_run_end, ready_steps, unreachable_steps
 from tests.support.registry.step_cases import Case
 from tests.support.registry.step_model import ModelEngine
 

@@ -12,7 +12,7 @@ from runlane.scanning.tools.adapters.options import BadOption, ToolOptions, prov
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.children import Launcher
 from runlane.scanning.worker.programs import ProgramHost
-from runlane_sdk.secret_refs import find_secret_names, resolve_references
+from runlane_sdk._engine.secret_refs import find_secret_names, resolve_references
 from tests.support.scanner.program_batches import make_batch, outcomes, run
 
 REFERENCES = {

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from runlane.core.json_values import sanitize_json
 from runlane.scanning.tools import RECORD_PARSERS, Category, MalformedRecord, parse_records
 from runlane.scanning.tools.urls import MalformedUrl, parse_url
-from runlane_sdk.json_limits import MAX_DEPTH
+from runlane_sdk._values.json_limits import MAX_DEPTH
 
 pytestmark = pytest.mark.slow
 

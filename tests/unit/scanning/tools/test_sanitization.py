@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from runlane.core.json_values import MAX_ITEMS, MAX_STRING_BYTES, MAX_TOTAL_BYTES, clean_text, sanitize_json
-from runlane_sdk.json_limits import MAX_DEPTH
+from runlane_sdk._values.json_limits import MAX_DEPTH
 
 
 def test_nul_and_lone_surrogates_become_replacement_characters() -> None:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from runlane.scanning.protocol import AttemptResult
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.secret_masking import MASK, MIN_FRAGMENT_CHARS, SecretMasker
-from runlane_sdk.secret_refs import find_secret_names, resolve_references
+from runlane_sdk._engine.secret_refs import find_secret_names, resolve_references
 
 SECRETS = st.text(
     st.characters(min_codepoint=33, max_codepoint=126), min_size=MIN_FRAGMENT_CHARS, max_size=60

@@ -1,0 +1,1 @@
+"""How the SDK talks to the API and to a worker. Private to Runlane."""

@@ -1,0 +1,145 @@
+"""Validation of payloads, inputs and sent values against a JSON Schema.
+
+A server always has the package jsonschema. An application needs it only in its tests, so it is imported on
+first use. Where it is missing, nothing is checked and a warning says so.
+"""
+
+import json
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache, lru_cache, partial
+from importlib.util import find_spec
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+import pydantic_core
+from pydantic_core import SchemaValidator, core_schema
+
+from runlane_sdk._values.validation import MAX_ERRORS, describe_problem, describe_unknown_field
+
+if TYPE_CHECKING:
+    from jsonschema import ValidationError
+    from jsonschema.protocols import Validator
+
+_HAS_JSONSCHEMA: Final = find_spec("jsonschema") is not None
+_FORMATS: Final = {
+    "date": SchemaValidator(core_schema.date_schema()),
+    "date-time": SchemaValidator(core_schema.datetime_schema()),
+    "duration": SchemaValidator(core_schema.timedelta_schema()),
+    "time": SchemaValidator(core_schema.time_schema()),
+    "uri": SchemaValidator(core_schema.url_schema()),
+    "uuid": SchemaValidator(core_schema.uuid_schema()),
+}
+
+
+@lru_cache(maxsize=1024)
+def compile_pattern(pattern: str) -> SchemaValidator | None:
+    """Compile a JSON Schema `pattern` with pydantic's regular expression engine, which runs in linear time.
+
+    Returns None if the engine does not support the pattern. The server then skips that check and leaves it to
+    the work item's handler.
+    """
+    with suppress(pydantic_core.SchemaError):
+        return SchemaValidator(core_schema.str_schema(pattern=pattern))
+    return None
+
+
+def _can_check() -> bool:
+    if not _HAS_JSONSCHEMA:
+        warnings.warn(
+            "This test does not check values against their JSON Schemas, as a server will. "
+            "Install jsonschema, which is part of runlane-sdk[testing].",
+            stacklevel=1,
+        )
+    return _HAS_JSONSCHEMA
+
+
+@cache
+def _build_validator_class() -> Any:
+    from jsonschema import Draft202012Validator, ValidationError, validators
+
+    def check_text(parser: SchemaValidator | None, value: object) -> Iterator[ValidationError]:
+        if parser is not None and isinstance(value, str) and not parser.isinstance_python(value):
+            yield ValidationError("mismatch")
+
+    keywords = {
+        "pattern": lambda _, pattern, value, _schema: check_text(compile_pattern(pattern), value),
+        "format": lambda _, name, value, _schema: check_text(_FORMATS.get(name), value),
+        # Left to the handler, because hostile input makes the first two slow and the third rounds floats.
+        **dict.fromkeys(("patternProperties", "uniqueItems", "multipleOf"), lambda *_: ()),
+    }
+    return validators.extend(Draft202012Validator, keywords)
+
+
+@lru_cache(maxsize=1024)
+def _build_validator(schema_json: bytes) -> "Validator":
+    from referencing import Registry
+
+    return _build_validator_class()(json.loads(schema_json), registry=Registry())  # Fetches no remote $ref.
+
+
+def compile_schema(schema: Mapping[str, Any]) -> Callable[[str], Iterable[tuple[str, str]]]:
+    """Return a function that validates JSON text against a JSON Schema.
+
+    It yields `(dotted field path, message)` for each error. Messages omit the values, which may be secret.
+    """
+    if not _can_check():
+        return lambda _: ()
+    return partial(_find_errors, _build_validator(pydantic_core.to_json(schema)))
+
+
+def check_schema(schema: dict[str, Any]) -> dict[str, Any]:
+    """Return a JSON Schema that a person has written, or raise `ValueError`."""
+    if not _can_check():
+        return schema
+    from jsonschema import Draft202012Validator, SchemaError
+
+    try:
+        Draft202012Validator.check_schema(schema, format_checker=None)
+    except SchemaError as error:
+        raise ValueError(
+            f"This is not a valid JSON Schema. Correct {error.json_path}: {error.message:.200}"
+        ) from None
+    return schema
+
+
+def inline_root(schema: dict[str, Any]) -> dict[str, Any]:
+    """Put an object's `properties` at the top of its schema. A recursive model has only a `$ref`."""
+    if schema.keys() != {"$ref", "$defs"}:
+        return schema
+    root = schema["$defs"].get(schema["$ref"].removeprefix("#/$defs/"))
+    return root | {"$defs": schema["$defs"]} if isinstance(root, dict) and "$defs" not in root else schema
+
+
+def list_schema_errors(schema: Mapping[str, Any], value: object, path: str) -> dict[str, str]:
+    """Validate JSON values against such a schema, and return messages by paths that begin with `path`."""
+    if not _can_check():
+        return {}
+    from referencing.exceptions import Unresolvable
+
+    try:
+        errors = list(islice(compile_schema(schema)(json.dumps(value)), MAX_ERRORS))
+    except (Unresolvable, RecursionError):
+        return {path: "The schema has a `$ref` that leads nowhere. Correct the definition."}
+    return {f"{path}.{inner[:200]}".rstrip("."): message for inner, message in errors}
+
+
+def _find_errors(validator: "Validator", text: str) -> Iterator[tuple[str, str]]:
+    for error in validator.iter_errors(json.loads(text)):
+        path = [str(part) for part in error.absolute_path]
+        if error.validator == "required":
+            for name in error.validator_value:
+                if name not in error.instance:
+                    yield ".".join([*path, name]), describe_problem({"type": "missing"})
+        elif error.validator == "additionalProperties":
+            for name in error.instance:
+                if name not in (known := error.schema.get("properties", ())):
+                    yield ".".join([*path, name]), describe_unknown_field(name, known)
+        else:
+            yield ".".join(path), f"Input should match {_describe_rule(error):.200}"
+
+
+def _describe_rule(error: "ValidationError") -> str:
+    """Name the broken rule, or that of each alternative, such as `type: integer or type: null`."""
+    return " or ".join(map(_describe_rule, error.context)) or f"{error.validator}: {error.validator_value}"

@@ -1,0 +1,494 @@
+"""Gives a step's function its arguments, with their Python types. Workers and the test runner both use this.
+
+`_engine.arguments` says where each argument comes from. Here it is restored with the type that wrote it,
+and then converted if its parameter is annotated with another type. So no validator runs on its own output.
+
+Source: `docs/guides/workflows/values.md`.
+"""
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from copy import deepcopy
+from importlib import import_module
+from types import NoneType
+from typing import Any, Final, NoReturn
+from uuid import UUID
+
+from pydantic import ValidationError
+from pydantic_core import to_jsonable_python
+
+from runlane_sdk._engine.arguments import ELEMENT, INPUT, ResultRef, get_input_key, takes_element_first
+from runlane_sdk._engine.input_types import InputType, InputValidation
+from runlane_sdk._engine.run_keys import format_run_key
+from runlane_sdk._engine.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WorkflowTool
+from runlane_sdk._transport.failures import classify
+from runlane_sdk._transport.protocol import UNREADABLE, WRONG_ARGUMENTS, AttemptRequest
+from runlane_sdk._values.annotations import is_instance, is_open, list_stand_ins, remove_shared_rules
+from runlane_sdk._values.codec import Codec, to_json
+from runlane_sdk._values.snapshots import JSON_SCALARS
+from runlane_sdk._values.untyped import Untyped, as_plain_json
+from runlane_sdk._values.values import ValueType, dump_plain, has_models
+from runlane_sdk._workflow_steps import INVENTORY_TYPES, dump_option, list_completed
+from runlane_sdk.effects import ArgsT, Function, ResultT
+from runlane_sdk.errors import InvalidInput
+from runlane_sdk.handlers import WorkHandler
+from runlane_sdk.kinds import Payload
+from runlane_sdk.outcomes import Failure
+from runlane_sdk.steps import (
+    GET_JOB_RESULT,
+    GET_JOB_RESULTS,
+    GET_JOB_SOURCES,
+    GET_STEP,
+    SAVE_VALIDATION,
+    JobResult,
+    JobSources,
+)
+from runlane_sdk.tasks import Task
+from runlane_sdk.workflows import DECLARED, StepFunction, Workflow
+
+WorkerCall = Callable[[str, str], str]
+"""Calls the queue worker with a function's name and its arguments, and returns its result, as JSON text."""
+
+_UNTYPED: Final = ValueType(Untyped)
+_RAISED_BY_VALIDATORS: Final = ("value_error", "assertion_error")
+_MORE_THAN_JSON: Final = re.compile(r'"(format|\$ref|pattern|uniqueItems|prefixItems)":')
+"""Matches the JSON Schema of a type such as a date, a model, a `Decimal`, a set or a tuple."""
+
+
+def read_step_payload(
+    handler: WorkHandler[Any],
+    request: AttemptRequest,
+    call: WorkerCall,
+    workflow: Workflow[Any] | None = None,
+) -> tuple[Payload, dict[str, Any]]:
+    """Return the payload of a step's attempt, with the results that it takes, and the same as JSON values.
+
+    `workflow` defaults to the one that this process has imported under the name of the run's definition.
+
+    Raises:
+        InvalidInput: An argument does not fit its parameter (`work.payload`), the run's input is not valid
+            (`step.arguments`), or only another version of the code can restore a value (`work.unreadable`).
+    """
+    if _takes_only_scalars(handler, request, workflow):
+        plain = json.loads(request.payload)
+        for name, ref in request.results.items():
+            plain[name] = next((as_plain_json(job.value) for job in fetch_jobs(ref, call)), None)
+        with suppress(InvalidInput):
+            return handler.kind.parse(json.dumps(plain)), plain
+    arguments = _Arguments(handler, request, call, workflow)
+    return arguments.read(), arguments.plain
+
+
+def _takes_only_scalars(
+    handler: WorkHandler[Any], request: AttemptRequest, workflow: Workflow[Any] | None
+) -> bool:
+    """Return whether JSON is all that a step needs, which saves the query for its run."""
+    if not (isinstance(handler, StepFunction) and request.signature) or handler.takes_any_keyword:
+        return False
+    workflow = workflow or DECLARED[handler.workflow]
+    writers = [workflow.steps.get(ref.step_id) for ref in request.results.values()]
+    return (
+        workflow.input.is_plain_json
+        and all(each in JSON_SCALARS for each in handler.parameters.values())
+        and all(each and each.result_type in JSON_SCALARS for each in writers)
+    )
+
+
+def fetch_jobs(ref: ResultRef, call: WorkerCall) -> list[JobResult]:
+    """Return the jobs whose results an argument takes, in the order of their elements."""
+    if ref.subject_id:
+        return _ask(call, GET_JOB_RESULT, (ref.step_id, ref.subject_id))
+    jobs = _ask(call, GET_JOB_RESULTS, (ref.step_id, None))
+    while (
+        ref.is_fan_out and jobs and (page := _ask(call, GET_JOB_RESULTS, (ref.step_id, jobs[-1].subject_id)))
+    ):
+        jobs += page
+    return [job for job in jobs if not job.is_placeholder]
+
+
+def _ask(call: WorkerCall, function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
+    return function.result.decode(call(function.name, function.args.encode(args)))
+
+
+class _Arguments:
+    """The arguments of one attempt. Those that stay `plain` JSON are parsed by their annotations alone."""
+
+    def __init__(
+        self,
+        handler: WorkHandler[Any],
+        request: AttemptRequest,
+        call: WorkerCall,
+        workflow: Workflow[Any] | None,
+    ) -> None:
+        self.plain: dict[str, Any] = json.loads(request.payload)
+        self._restored: dict[str, object] = {}
+        self._handler = handler
+        self._request = request
+        self._call = call
+        self._job = _ask(call, GET_JOB_SOURCES, request.id)
+        self._steps = self._job.definition["jobs"]
+        self._step = self._steps[self._job.step_id]
+        self._parameters = handler.parameters if isinstance(handler, Task) else {}
+        self._workflow = workflow or (
+            DECLARED.get(self._job.definition["name"]) if request.signature else None
+        )
+        self._input = self._workflow and _Input(self._workflow.input, self._job, call, request.id)
+
+    def read(self) -> Payload:
+        if self._input:
+            self._input.load()
+        for name, ref in self._request.results.items():
+            self._read_result(name, ref)
+        if isinstance(self._handler, Task):
+            self._read_config()
+            self._read_elements()
+            for name, source in self._step.get("arguments", {}).items():
+                if source.startswith(INPUT) and name not in self._step.get("config", {}):
+                    self._read_input(name, get_input_key(source))
+        payload: Payload = self._handler.kind.parse(json.dumps(self.plain), self._restored)
+        return payload
+
+    def _get_annotation(self, name: str) -> Any:
+        return self._parameters.get(name, Any)
+
+    def _offer(self, name: str, value: object, written_as: Any) -> None:
+        """Give a parameter the value that its writer had, unless its annotation has to parse the JSON."""
+        if not isinstance(self._handler, Task):
+            return
+        wanted = remove_shared_rules(self._get_annotation(name), written_as)
+        if has_models(value):
+            # Another version of a model may have dropped fields, which parsing the payload reports.
+            is_same_version = self._request.signature and self._request.signature == self._handler.signature
+            if is_instance(value, wanted) and (is_same_version or is_open(wanted)):
+                self._restored[name] = value
+            elif is_same_version:
+                with suppress(ValidationError):
+                    self._restored[name] = Codec[Any](wanted).convert(value, forbid_extra=True)
+        elif is_instance(value, wanted):
+            self._restored[name] = value
+        elif value != self.plain[name]:  # As JSON, it would lose the types that `wanted` leaves open.
+            with suppress(ValidationError):
+                self._restored[name] = Codec[Any](wanted).convert(value)
+        else:  # The same JSON, but in the writer's order.
+            self.plain[name] = json.loads(to_json(value, "payload"))
+
+    def _require_annotation(self, name: str, source: str) -> None:
+        """Refuse to pass JSON in place of a value whose type this worker does not know."""
+        if name in self._parameters and is_open(self._parameters[name]):
+            detail = (
+                f"The parameter {name!r} gets its type from {source}, which this worker has not imported, or "
+                "has in another version. Annotate its exact type, or start a worker with the run's code."
+            )
+            raise InvalidInput(detail, code=UNREADABLE if self._request.signature else "step.result_type")
+
+    def _find_writer(self, step_id: str) -> ValueType:
+        """Return the type of the result of one of a step's jobs, or raise `ValueError` if it is not known."""
+        if self._workflow and (step := self._workflow.steps.get(step_id)):
+            return step.job_type
+        run = self._steps[step_id]["run"]
+        if isinstance(task := WorkHandler.by_name.get(run.removeprefix(TASK_PREFIX)), Task):
+            return task.result_type
+        if run.startswith(TASK_PREFIX):
+            is_typed = bool(_ask(self._call, GET_STEP, self._request.id).tasks[step_id].result_type)
+        else:
+            is_typed = self._is_typed(self._steps[step_id].get("config", {}).get("schema"))
+        if is_typed:
+            raise ValueError(step_id)
+        return _UNTYPED
+
+    def _is_typed(self, schema: object) -> bool:
+        """Return whether a schema was generated from a Python type that JSON does not have."""
+        return bool(self._request.signature and _MORE_THAN_JSON.search(json.dumps(schema)))
+
+    def _read_result(self, name: str, ref: ResultRef) -> None:
+        jobs = fetch_jobs(ref, self._call)
+        stand_ins = list_stand_ins(self._get_annotation(name), is_fan_out=ref.is_fan_out)
+        if not stand_ins:
+            jobs = [job for job in jobs if job.status == "completed"]
+
+        def collect(restore: Callable[[JobResult], Any]) -> object:
+            values = [
+                restore(job) if job.status == "completed" else _stand_in(job, stand_ins) for job in jobs
+            ]
+            return values if ref.is_fan_out else next(iter(values), None)
+
+        self.plain[name] = to_jsonable_python(collect(lambda job: as_plain_json(job.value)))
+        try:
+            writer = self._find_writer(ref.step_id)
+            value = collect(lambda job: self._restore(writer, ref.step_id, job.value, job.snapshot))
+        except ValueError as error:
+            if self._steps[ref.step_id]["run"] == WorkflowTool.RECEIVE and isinstance(error, ValidationError):
+                detail = (
+                    f"The value that step {ref.step_id!r} has received is not valid. Rerun from that step."
+                )
+                raise InvalidInput.from_validation(error, detail, "work.payload") from None
+            self._require_annotation(name, f"step {ref.step_id!r}")
+        else:
+            self._offer(name, value, writer.annotation)
+
+    def _restore(self, writer: ValueType, step_id: str, stored: object, snapshot: str | None) -> Any:
+        if self._steps[step_id]["run"] == WorkflowTool.CHILD:  # One of the child's tasks has written it.
+            return writer.restore_result(stored, snapshot, import_module)
+        if not (signature := self._steps[step_id].get("signature")):
+            return writer.refine(writer.restore(stored), snapshot)  # Any caller can send a value.
+        value = writer.restore_result(stored, snapshot, import_module)
+        step = self._workflow and self._workflow.steps.get(step_id)
+        if step and step.document.get("signature") != signature and has_models(value):
+            # A later version of a model ignores the fields that it has lost, and fills in its new ones.
+            with suppress(InvalidInput):  # It has no JSON to compare, for example because of a NaN.
+                _require_fields(as_plain_json(stored), dump_plain(value, "result"))
+        return value
+
+    def _read_config(self) -> None:
+        """Pass the objects that the workflow's code has given, unless the run has other values."""
+        step = self._workflow.steps.get(self._job.step_id) if self._workflow else None
+        for name, value in step.fixed.items() if step else ():
+            if name not in self.plain:
+                continue
+            if self.plain[name] == dump_option(value):
+                self._offer(name, deepcopy(value), Any)
+            elif value != dump_option(value):
+                try:
+                    self._offer(name, ValueType(type(value)).restore(self.plain[name]), Any)
+                except ValueError:
+                    self._require_annotation(name, "the step's config")
+
+    def _read_elements(self) -> None:
+        """Restore the job's own element, and that of the job that it undoes."""
+        spec = self._job.spec
+        fan_out = self._steps[self._step["undoes"]] if "undone" in spec else self._step
+        for name, source in self._step.get("arguments", {}).items():
+            if source == ELEMENT and name not in self._step.get("config", {}):
+                self._read_element(name, fan_out["for_each"], spec.get("undone", spec))
+        if "signature" in self._step:
+            return
+        # In YAML, a task gets its element without naming it, and an undo gets it under the same name.
+        if "element" in spec and takes_element_first(self._step) and self._parameters:
+            self._read_element(next(iter(self._parameters)), self._step["for_each"], spec)
+        undone = WorkHandler.by_name.get(fan_out["run"].removeprefix(TASK_PREFIX))
+        if self._step.get("handles_unknown") and takes_element_first(fan_out) and isinstance(undone, Task):
+            name = next(iter(undone.parameters), "")
+            is_set = name in self._step.get("config", {}) or name in self._step.get("arguments", {})
+            if name in self.plain and not is_set and name not in self._request.results:
+                self._read_element(name, fan_out["for_each"], spec["undone"])
+
+    def _read_element(self, name: str, source: str, spec: Mapping[str, Any]) -> None:
+        if source in INVENTORY_SUBJECTS:
+            if self._request.signature:
+                self._offer(name, INVENTORY_TYPES[source].model_validate(self.plain[name]), Any)
+        elif key := get_input_key(source):
+            self._read_input(name, key, self._job.subject_id.int - 1)
+        else:
+            try:
+                writer = self._find_writer(source)
+                self._offer(name, self._restore_element(writer, source, spec), writer.annotation)
+            except ValueError:
+                self._require_annotation(name, f"step {source!r}")
+
+    def _restore_element(self, writer: ValueType, source: str, spec: Mapping[str, Any]) -> Any:
+        stored = spec["element"]
+        if spec.get("snapshot") or self._steps[source].get("for_each") or writer.annotation is Untyped:
+            return self._restore(writer, source, stored, spec.get("snapshot"))
+        with suppress(ValueError):
+            (element,) = writer.restore([stored])
+            return element
+        # A type such as `tuple[date, Decimal]` restores only the whole result.
+        (job,) = fetch_jobs(ResultRef(step_id=source), self._call)
+        return _list_in_stored_order(self._restore(writer, source, job.value, job.snapshot))[
+            self._job.subject_id.int - 1
+        ]
+
+    def _read_input(self, name: str, key: str | None, index: int | None = None) -> None:
+        """Restore the input, its field `key`, or the element of that field at `index`."""
+        if self._input and key is None:
+            self._offer(name, self._input.get_whole(), Any)
+        elif self._input and key and (field := self._input.type.find_name(key)):
+            value = self._input.get_field(field) if index is None else self._input.get_element(field, index)
+            wanted = remove_shared_rules(self._get_annotation(name), self._input.type.get_annotation(field))
+            # pydantic does not validate the default of `note: str = None` either.
+            is_left_out = value is None and self._input.type.is_default(key, None)
+            self._restored[name] = None if is_left_out else _convert(name, value, wanted)
+        elif self._is_typed(self._job.definition.get("input_schema", {}).get("properties", {}).get(key)):
+            self._require_annotation(name, "the workflow's input")
+
+
+def _stand_in(job: JobResult, accepted: set[type]) -> Failure | None:
+    """Return what a parameter gets for a job without a result. One that was skipped has not failed."""
+    if Failure not in accepted or (job.status == "skipped" and NoneType in accepted):
+        return None
+    return Failure(
+        code="cancelled" if job.status == "cancelled" else job.reason or "", message=job.error or ""
+    )
+
+
+def _convert(name: str, value: object, wanted: Any) -> object:
+    """Convert a field of the input. Its stored JSON cannot be used, as validators may have changed it."""
+    if is_instance(value, wanted):
+        return value
+    reader = ValueType(wanted)
+    if has_models(value):
+        with suppress(ValidationError):
+            return reader.codec.convert(value)
+        return reader.restore(reader.dump(value, "payload"))
+    try:
+        return reader.codec.convert(value)
+    except ValidationError as error:
+        detail = f"The input does not fit the parameter {name!r}. Correct its annotation."
+        raise InvalidInput.from_validation(error, detail, "work.payload") from None
+
+
+def _list_in_stored_order(elements: Any) -> list[Any]:
+    if isinstance(elements, set | frozenset):
+        return sorted(elements, key=lambda each: json.dumps(dump_plain(each, "payload")))
+    return list(elements)
+
+
+def _require_fields(stored: object, kept: object) -> None:
+    """Raise `ValueError` if the JSON values `kept` lack a field of `stored`, at any depth."""
+    if isinstance(stored, dict):
+        for key, each in stored.items():
+            if not isinstance(kept, dict) or key not in kept:
+                raise ValueError(f"The field {key!r} no longer exists.")
+            _require_fields(each, kept[key])
+    elif isinstance(stored, list) and isinstance(kept, list):
+        for pair in zip(stored, kept, strict=True):
+            _require_fields(*pair)
+
+
+class _Input:
+    """A run's input, of which the server has checked only the JSON Schema.
+
+    The first step validates it and stores the outcome for the others. Asking again could give another value,
+    or refuse what the run itself has caused, such as a name that is now taken.
+    """
+
+    def __init__(self, input_type: InputType, job: JobSources, call: WorkerCall, item_id: UUID) -> None:
+        self.type = input_type
+        self._job = job
+        self._call = call
+        self._item_id = item_id
+        self._validation = job.validation or InputValidation()
+        self._is_same_version = job.definition.get("input_schema", {}) == input_type.schema
+        self._outcome: Any = None
+        """The validated input, or the exception with which a validator has refused it."""
+
+    def load(self) -> None:
+        """Restore or validate the input. Raise `InvalidInput` if it is invalid, so the step must not run."""
+        if self._restore_snapshot():
+            return
+        self._validate()
+        if self._validation.by:
+            return
+        if isinstance(error := self._outcome, Exception):
+            # A step that runs beside this one may have accepted the input, and then outdated a validator.
+            self._validation = _ask(self._call, GET_JOB_SOURCES, self._item_id).validation or self._validation
+            if self._job.validation and not self._is_accepted() and self._is_refusal(error):
+                self._refuse(error)
+        elif self.type.codec.has_validators:
+            validated = self.type.dump_validated(self._outcome, self._job.input)
+            if self._job.definition.get("reuse") and not self._is_accepted():
+                self._require_same_key(validated.values or {})
+            self._validation = _ask(self._call, SAVE_VALIDATION, validated)
+        self._restore_snapshot()
+
+    def _require_same_key(self, validated: Mapping[str, Any]) -> None:
+        """The server made the key before validation, so each spelling of one order would get its own run."""
+        if not isinstance(key := self._job.definition.get("key"), dict):
+            return
+        field = key["input"]
+        sent = self._job.input[field]
+        keys = {format_run_key("", self.type.schema, field, each) for each in (sent, validated[field])}
+        if len(keys) > 1:
+            detail = (
+                f"This workflow runs once per key, but validation changes its key {field!r} from {sent!r} to "
+                f"{validated[field]!r}, which may have run already. Start a run with the validated value."
+            )
+            raise InvalidInput(detail, code=WRONG_ARGUMENTS)
+
+    def _restore_snapshot(self) -> bool:
+        snapshot = self._validation.snapshot
+        if snapshot and self._validation.by == "caller":
+            try:
+                self._outcome = self.type.restore_declared(snapshot)
+            except ValueError as error:
+                detail = f"Cannot read the run's input. Start a worker with the caller's code. {error}"
+                raise InvalidInput(detail, code=UNREADABLE) from None
+            return True
+        if snapshot and self._validation.by == "worker":
+            with suppress(ValueError):  # Its class has changed.
+                self._outcome = self.type.restore_result(None, snapshot, import_module)
+                return True
+        return False
+
+    def _validate(self) -> None:
+        try:
+            self._outcome = self.type.refine(self.type.restore(self._job.input), self._validation.snapshot)
+        except Exception as error:
+            if classify(error).is_transient:  # A validator can call a service.
+                raise
+            self._outcome = error
+
+    def _is_accepted(self) -> bool:
+        """Return whether it is too late to refuse the input, because the run has acted on it."""
+        steps = self._job.definition["jobs"]
+        step = steps[self._job.step_id]
+        earlier = [steps[each] for each in list_completed(steps, step)]
+        if not self._job.validation:
+            earlier = [each for each in earlier if INPUT in each.get("arguments", {}).values()]
+        return bool(self._validation.by) or "undoes" in step or any(map(_proves_input_valid, earlier))
+
+    def _is_refusal(self, error: Exception) -> bool:
+        """Return False if the error may only mean that the input's class has other fields by now."""
+        if self._is_same_version or not isinstance(error, ValidationError):
+            return True
+        return any(each["type"] in _RAISED_BY_VALIDATORS for each in error.errors())
+
+    def get_whole(self) -> object:
+        if isinstance(self._outcome, Exception):
+            if self._is_accepted():
+                with suppress(ValueError):
+                    return self.type.restore_accepted(
+                        self._values, is_validated=bool(self._validation.values)
+                    )
+            self._refuse(self._outcome)
+        return self._outcome
+
+    @property
+    def _values(self) -> dict[str, Any]:
+        return self._validation.values or self._job.input
+
+    def get_field(self, name: str) -> Any:
+        if isinstance(self._outcome, Exception):
+            key = self.type.get_key(name)
+            with suppress(ValueError, KeyError):
+                return self.type.restore_field(
+                    name, self._values[key], is_validated=bool(self._validation.values)
+                )
+        return getattr(self.get_whole(), name)
+
+    def get_element(self, name: str, index: int) -> object:
+        elements = _list_in_stored_order(self.get_field(name))
+        if len(elements) != len(self._values[self.type.get_key(name)]):
+            detail = (
+                f"Validation changes the number of elements in the input {name!r}, so they do not match the "
+                "jobs of this fan-out. Start a new run."
+            )
+            raise InvalidInput(detail, code=WRONG_ARGUMENTS)
+        return elements[index]
+
+    def _refuse(self, error: Exception) -> NoReturn:
+        detail = f"The run's input is no valid {self.type.annotation.__name__}."
+        if not isinstance(error, ValidationError):
+            raise InvalidInput(f"{detail} {type(error).__name__}: {error}", code=WRONG_ARGUMENTS) from error
+        if self._is_refusal(error):
+            detail = f"{detail} Start a run with a corrected input."
+            raise InvalidInput.from_validation(error, detail, WRONG_ARGUMENTS) from None
+        detail = f"{detail} Start a worker with the code that the run began with, or cancel the run."
+        raise InvalidInput.from_validation(error, detail, UNREADABLE) from None
+
+
+def _proves_input_valid(step: Mapping[str, Any]) -> bool:
+    """Return whether a step can complete only by calling its function."""
+    return "signature" in step and not (step.get("tolerance") or step.get("for_each"))
