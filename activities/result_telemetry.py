@@ -12,9 +12,9 @@ from uuid import UUID
 from prometheus_client import Counter, Histogram
 
 from runlane.core import tracing
+from runlane.core.outcomes import Outcome
 from runlane.registry.lifecycle.metrics import record_attempts
 from runlane.registry.scan_jobs.finalization import FinalizedAttempt
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.telemetry.metrics import LATENCY_BUCKETS_S
 
 MERGE_SECONDS: Final = Histogram(

@@ -16,10 +16,11 @@ from uuid import UUID
 import orjson
 
 from runlane.clients.storage import CorruptObject, Storage
+from runlane.core.outcomes import Outcome
 from runlane.inventory.merging.observations import LazyRecords
 from runlane.registry.scan_jobs.finalization import MAX_PARTIAL_CHARS, OpenAttempt, StagedBody
 from runlane.scanning.tools import Category, ParsedRecords, Record, parse_records
-from runlane.scanning.tools.outcomes import Outcome, sum_rejections
+from runlane.scanning.tools.outcomes import sum_rejections
 from runlane.scanning.tools.staged import RECORDS_PER_CHUNK, chunk_spans, line_spans
 
 LARGE_BODY_BYTES: Final = 256 * 1024

@@ -36,6 +36,7 @@ from runlane.cli import GC_THRESHOLD
 from runlane.clients.storage import Storage, object_key
 from runlane.core import names
 from runlane.core.config import StorageConfig
+from runlane.core.outcomes import Outcome
 from runlane.db import tables
 from runlane.db.connection import Connection, open_connection, open_pool
 from runlane.inventory.merging.assets import ensure_primary_assets
@@ -48,7 +49,6 @@ from runlane.registry.scan_jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.scan_jobs.staging import JobOutcome, ObjectRef, ResultSubmission, stage_results
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
-from runlane.scanning.tools.outcomes import Outcome
 from tests.support.registry.run_changes import adopt_run
 
 RECORDS: Final = 50_000

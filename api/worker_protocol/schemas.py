@@ -12,13 +12,14 @@ from pydantic import BaseModel, ConfigDict, Field, StringConstraints, model_vali
 from runlane.clients.storage import MAX_OBJECT_BYTES
 from runlane.core import names
 from runlane.core.json_values import clean_text, sanitize_json
+from runlane.core.outcomes import Outcome
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.lifecycle.states import MAX_CLAIM_SIZE
 from runlane.registry.scan_jobs import staging
 from runlane.scanning.catalog import TOOLSETS
 from runlane.scanning.protocol import MAX_BULK_REQUESTS
 from runlane.scanning.tools import Category
-from runlane.scanning.tools.outcomes import JobReason, Outcome, sum_rejections
+from runlane.scanning.tools.outcomes import JobReason, sum_rejections
 
 MAX_TAIL_LINE = 2_000
 MAX_TAIL_LINES = 200

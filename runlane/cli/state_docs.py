@@ -3,6 +3,7 @@
 from enum import StrEnum
 from typing import TypeVar
 
+from runlane.core.outcomes import Outcome
 from runlane.core.state_machine import StateMachine
 from runlane.inventory.findings.lifecycle import FINDINGS
 from runlane.registry.lifecycle.states import (
@@ -14,7 +15,6 @@ from runlane.registry.lifecycle.states import (
     STEPS,
     decide_transition,
 )
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.states import WORK_ITEMS
 
 StatusT = TypeVar("StatusT", bound=StrEnum)

@@ -2,7 +2,8 @@
 """The queue of events that will trigger a run of a saved definition. `automation.triggers` consumes it.
 
 Events are queued in the transaction that emits them, with plain inserts that never block each other. Those of
-projects are queued by the projects lane, and those of applications by `runlane.work.application_events`.
+projects are queued by the projects lane, those of applications by `runlane.work.application_events`, and the
+ends of runs by `runlane.registry.lifecycle.wakeups`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,11 +13,11 @@ from uuid import UUID
 
 from runlane.bridge.events import Envelope
 from runlane.bridge.events.digests import ANNOUNCEMENTS, minimums_met_sql
-from runlane.core.names import IMPORT_KIND, event_id, run_subject, target_subject
+from runlane.core.names import IMPORT_KIND, event_id, target_subject
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
-from runlane.db.lookups import AS_LOOKUP, lookup_sql
+from runlane.db.lookups import AS_LOOKUP
 from runlane_sdk._engine.definitions.triggers import TRIGGER_EVENTS
 
 MAX_HOPS: Final = 3
@@ -64,10 +65,10 @@ def finding_matches_sql(trigger: str, severity: str, tool: str) -> str:
     An event without a severity passes, because a stored trigger has only the types that can meet its minimum.
     """
     is_severe = f"({minimums_met_sql(severity)} ? ({trigger} ->> 'min_severity'))"
-    return f"{is_severe} IS NOT FALSE AND {_accepts_sql(trigger, 'tools', tool)}"
+    return f"{is_severe} IS NOT FALSE AND {accepts_sql(trigger, 'tools', tool)}"
 
 
-def _accepts_sql(trigger: str, key: str, value: str) -> str:
+def accepts_sql(trigger: str, key: str, value: str) -> str:
     """Build the condition that `value` is in a trigger's list `key`, or that it has no such list."""
     return f"(NOT {trigger} ? '{key}' OR {trigger} -> '{key}' ? {value})"
 
@@ -101,33 +102,6 @@ WHERE {collects_sql("o.entry", "e.event")}
   AND {finding_matches_sql("o.entry", "e.severity", "$tool_id::text")}
   AND (NOT {is_finding_event_sql("e.event")} OR (o.entry -> 'scope') - 'projects' IS DISTINCT FROM '{{}}')
   AND h.kind IS DISTINCT FROM '{IMPORT_KIND}'
-"""
-
-# Most runs match no trigger, and their targets are then not read. The planner expects a new run to have a
-# single target, and would otherwise look for triggers once per target.
-_QUEUE_RUN_END: Final = f"""
-WITH matching AS MATERIALIZED (
-  SELECT d.workspace_id, d.id, h.id AS run_id, h.hops, o.rule, o.entry ? 'scope' AS has_scope
-  FROM job_histories h
-  JOIN workflow_definitions d ON d.workspace_id = h.workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
-  CROSS JOIN {triggers_sql("d")} o (entry, rule)
-  WHERE h.id = $run_id AND h.kind <> '{IMPORT_KIND}' AND {collects_sql("o.entry", "$event")}
-    AND {_accepts_sql("o.entry", "definitions", "(h.definition ->> 'name')")}
-    AND h.next_id IS NULL AND (h.parent_id IS NULL OR o.entry ? 'definitions')
-), without_targets AS (
-  INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, run_id, input, event_id)
-  SELECT DISTINCT workspace_id, id, hops + 1, $event::text, run_id, '{{}}'::jsonb, $event_id::uuid
-  FROM matching m
-  WHERE NOT has_scope AND NOT EXISTS (SELECT FROM run_targets WHERE run_id = m.run_id {AS_LOOKUP})
-)
-INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, host,
-                              event_id)
-SELECT m.workspace_id, m.id, least(m.hops + 1, {HOPS_EXCEEDED}), $event, m.rule, $run_id, t.id, x.host,
-       $event_id
-FROM matching m, run_targets r
-CROSS JOIN {lookup_sql("targets", "id = r.target_id", "id, deleted_at")} t
-LEFT JOIN run_hosts x ON r.is_partial AND x.run_id = $run_id AND x.target_id = r.target_id
-WHERE r.run_id = $run_id AND t.deleted_at IS NULL AND EXISTS (SELECT FROM matching)
 """
 
 
@@ -175,18 +149,6 @@ async def _queue_events(
     if rows:
         arrays = query.arrays(rows, "events", "target_ids", "asset_ids", "service_ids", "severities", "ids")
         await query.execute(conn, _QUEUE_EVENTS, **asdict(discoverer), **arrays, hops=hops)
-
-
-async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None:
-    """Queue `event`, which reports the end of a run, for each saved scan that this event triggers.
-
-    The event is queued once for each whole target and each single host of the ended run, or once if it has
-    none. A chain counts when its last run ends, and a child only for a trigger that names its definition.
-    Otherwise a workflow that its own end triggers would multiply with each hop.
-    """
-    await query.execute(
-        conn, _QUEUE_RUN_END, run_id=run_id, event=event, event_id=event_id(event, run_subject(run_id))
-    )
 
 
 def _event_columns(data: Mapping[str, object]) -> tuple[object, ...]:

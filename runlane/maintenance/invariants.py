@@ -16,6 +16,7 @@ from sqlalchemy import func, select
 from runlane.bridge.bus.audit import AuditAction
 from runlane.bridge.events import EVENT_POLICY, Lane
 from runlane.core import names
+from runlane.core.outcomes import Outcome
 from runlane.db import query, tables
 from runlane.db.connection import Connection
 from runlane.inventory.findings.triage import IS_OPEN
@@ -25,7 +26,6 @@ from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS
 from runlane.registry.lifecycle.run_links import IS_LAST
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS
 from runlane.registry.runs.rerun import REMERGE_KEY
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.states import ENDED, WorkStatus
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 

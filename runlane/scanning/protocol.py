@@ -15,7 +15,8 @@ from pydantic import (
 )
 
 from runlane.core.errors import Defect
-from runlane.scanning.tools.outcomes import JobReason, Outcome
+from runlane.core.outcomes import Outcome
+from runlane.scanning.tools.outcomes import JobReason
 from runlane_sdk._values.validation import field_errors
 
 MAX_BULK_REQUESTS: Final = 16

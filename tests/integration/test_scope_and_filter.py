@@ -32,6 +32,7 @@ from runlane.inventory.projects.membership import evaluate_next_chunk
 from runlane.inventory.scopes import resolve_scope
 from runlane.processes.queue_worker import check_scopes
 from runlane.registry.automation.triggers import start_triggered_run
+from runlane.registry.lifecycle import wakeups
 from runlane.registry.scan_jobs.claims import ClaimResult
 from runlane.scanning.tools.exclusions import parse_denied, read_denied
 from runlane.work.applications import register_kinds
@@ -257,7 +258,7 @@ async def trigger_on_runs(site: Site, scope: Scope) -> set[str]:
     event = "workflow.run.completed"
     if "everything" not in site.ids:
         site.ids["everything"] = await start(site, EVERYTHING)
-    queue = partial(trigger_queue.queue_run_triggers, run_id=UUID(site.ids["everything"]), event=event)
+    queue = partial(wakeups.queue_run_triggers, run_id=UUID(site.ids["everything"]), event=event)
     return await fire_trigger(site, scope, event, queue)
 
 

@@ -21,6 +21,7 @@ from runlane.bridge.bus.audit import AuditContext, StepIdentity
 from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.core.crypto import Keyring
+from runlane.core.outcomes import Outcome
 from runlane.maintenance.model import SweepConfig, SweepPart
 from runlane.processes.temporal_workers import RUNNER
 from runlane.registry.definitions.model import parse_definition
@@ -28,7 +29,6 @@ from runlane.registry.definitions.service import save_definition
 from runlane.registry.jobs import admission
 from runlane.registry.runs import approvals, received_values
 from runlane.registry.scan_jobs.claims import ClaimedJobRow
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.model import ClaimRef
 from tests.support.bus.receivers import LOOPBACK, sender
 from tests.support.registry.examples import EXAMPLES, Example, running_examples

@@ -10,12 +10,13 @@ from uuid import uuid4
 
 import orjson
 
+from runlane.core.outcomes import Outcome
 from runlane.inventory.merging.observations import check_coverage
 from runlane.local.lab.server import Lab
 from runlane.scanning.catalog import TOOLS, required_programs
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
 from runlane.scanning.tools import LAB_HOST, LAB_PORT, LAB_URL, Expectation, Tool, parse_records
-from runlane.scanning.tools.outcomes import JobReason, Outcome
+from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.worker.batch import BatchSpec
 from runlane.scanning.worker.children import Launcher
 from runlane.scanning.worker.programs import ProgramHost

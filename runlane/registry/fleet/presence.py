@@ -25,13 +25,13 @@ from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, Envelope
 from runlane.bridge.events.payloads.scanning import WorkerTimedOut
 from runlane.core import names
+from runlane.core.outcomes import Outcome
 from runlane.db import parking, query
 from runlane.db.connection import Connection, Record
 from runlane.db.status_guards import status_in
 from runlane.db.tables import job_histories, outages, workers
 from runlane.registry.fleet import routing
 from runlane.registry.fleet.service import CONNECTED_STATUS, WorkerStatus, build_offline_events, to_worker
-from runlane.scanning.tools.outcomes import Outcome
 
 LossReason: TypeAlias = Literal["disconnected", "silent", "not_polling"]
 

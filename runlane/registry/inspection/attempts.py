@@ -8,12 +8,12 @@ from uuid import UUID
 from sqlalchemy import and_, func, select
 
 from runlane.core.errors import NotFound
+from runlane.core.outcomes import Outcome
 from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_attempts, job_error_logs, job_results, workers
 from runlane.registry.runs.lookups import read_job
-from runlane.scanning.tools.outcomes import Outcome
 
 
 @read_model

@@ -12,6 +12,7 @@ from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
+from runlane.core.outcomes import Outcome
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, STEP_KEYS
@@ -20,7 +21,6 @@ from runlane.registry.jobs.workflow_jobs import TASK_FAILED
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.scan_jobs.finalization import FinalizedAttempt
-from runlane.scanning.tools.outcomes import Outcome
 from runlane_sdk._engine.step_graph import Step
 
 RETRIED: Final = "retried"

@@ -19,8 +19,8 @@ import orjson
 from runlane.core.redaction.scrub import scrub
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.registry.lifecycle.guards import is_rerun, lacks_jobs_sql
+from runlane.registry.lifecycle.new_jobs import Subject
 from runlane.registry.lifecycle.states import NO_ELEMENT, NO_LIST, JobStatus, StepStatus
-from runlane.registry.scan_jobs.port_jobs import Subject
 from runlane.work.model import keep_floats
 from runlane_sdk._engine.arguments import get_input_key
 from runlane_sdk._values.snapshots import describe_elements

@@ -24,7 +24,7 @@ from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.guards import COMPLETED, LIVE_JOB
 from runlane.registry.lifecycle.states import StepStatus
-from runlane.registry.scan_jobs.dispatch import has_live_jobs
+from runlane.registry.lifecycle.waits import has_live_jobs
 from runlane.scanning.tools import Category, FanOut
 from runlane_sdk._engine.step_graph import Condition, Step, find_upstream, tolerated_failures
 

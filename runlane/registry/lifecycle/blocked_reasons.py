@@ -10,6 +10,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+PAUSED_RECHECK_S: Final = 21_600.0
+"""Recheck interval for a paused step or disabled tool, in case the nudge is lost. It is long because each
+check adds about six history events and a pause can last for weeks.
+"""
+
 
 class BlockCode(StrEnum):
     """What a blocked step is waiting for."""

@@ -10,13 +10,13 @@ from prometheus_client import Counter, Histogram
 from prometheus_client.core import GaugeMetricFamily
 
 from runlane.core import names
+from runlane.core.outcomes import Outcome
 from runlane.db.connection import Connection
 from runlane.db.tables import job_histories
 from runlane.registry.lifecycle.blocked_reasons import OBSTACLES, has_reason_sql
 from runlane.registry.lifecycle.states import RUNS, JobStatus, RunStatus
 from runlane.scanning.catalog import TOOLSETS
 from runlane.scanning.tools import Category, Toolset
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.telemetry.metrics import DURATION_BUCKETS_S
 
 RUN_DURATION: Final = (job_histories.c.closed_at - job_histories.c.created_at).label("duration")

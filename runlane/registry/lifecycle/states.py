@@ -9,9 +9,9 @@ from enum import StrEnum
 from typing import Final, Literal
 
 from runlane.core.errors import ImpossibleTransition
+from runlane.core.outcomes import Outcome
 from runlane.core.state_machine import StateMachine
 from runlane.registry.lifecycle.retry_backoff import release_delay, retry_delay
-from runlane.scanning.tools.outcomes import Outcome
 from runlane_sdk._engine.step_graph import RunVerb as RunVerb  # noqa: PLC0414
 from runlane_sdk._engine.step_graph import StepStatus as StepStatus  # noqa: PLC0414
 from runlane_sdk._engine.step_graph import StepVerb as StepVerb  # noqa: PLC0414

@@ -13,8 +13,8 @@ from typing import Any, Final
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
+from runlane.registry.lifecycle.new_jobs import Subject
 from runlane.registry.scan_jobs import port_jobs
-from runlane.registry.scan_jobs.port_jobs import Subject
 from runlane.scanning.tools import FanOut, Tool
 from runlane.scanning.tools.products import NON_WEB_SERVICES, may_receive_name
 

@@ -23,6 +23,7 @@ from runlane.bridge.events.payloads.scanning import JobStarted
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.core.errors import Forbidden
+from runlane.core.outcomes import Outcome
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
@@ -41,7 +42,6 @@ from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.connectors.manifest import read_manifest
 from runlane.scanning.tools.login_sites import LoginSites, list_credential_headers
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.tools.targets import TargetKind
 from runlane.workspaces.secrets import decrypt_secrets
 from runlane_sdk._engine.secret_refs import find_secret_names

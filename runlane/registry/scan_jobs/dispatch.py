@@ -29,15 +29,16 @@ from runlane.registry.lifecycle.batch_sizes import (
     min_batch_size,
 )
 from runlane.registry.lifecycle.blocked_reasons import (
+    PAUSED_RECHECK_S,
     BlockCode,
     BlockedReason,
-    join_reasons,
     load_reasons,
     sort_reasons,
 )
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING, is_optional_sql
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
 from runlane.registry.lifecycle.states import NO_WORKER
+from runlane.registry.lifecycle.waits import has_live_jobs, store_reasons
 from runlane.registry.policies import blackouts, exclusions, rate_limits
 from runlane.registry.policies.fair_share import SHARE_RECHECK_S, ShareKey, get_shared_usage
 from runlane.registry.policies.pauses import is_paused_sql
@@ -57,10 +58,6 @@ SUSPECT_RECHECK_S: Final = 60.0
 NO_WORKER_RECHECK_S: Final = 600.0
 """Recheck interval for jobs without an online worker, in case the nudge sent when one joins is lost."""
 
-PAUSED_RECHECK_S: Final = 21_600.0
-"""Recheck interval for a paused step or disabled tool, in case the nudge is lost. It is long because each
-check adds about six history events and a pause can last for weeks.
-"""
 
 MAX_ADDRESS_JOBS: Final = 50
 """The probe jobs of one step that may be on their way to one address. More would only share its request rate
@@ -145,12 +142,6 @@ LIMIT 1
 FOR UPDATE SKIP LOCKED
 """
 
-# Ordered to use `jobs_live`. With EXISTS, the planner expects an early match in a large step and scans the
-# table, although unfinished jobs come after all finished ones.
-_HAS_LIVE_JOBS = f"""
-SELECT $2::text IS NOT DISTINCT FROM (
-  SELECT step_id FROM jobs WHERE run_id = $1 AND step_id >= $2 AND {LIVE_JOB} ORDER BY step_id LIMIT 1)
-"""
 
 _PENDING_IN_ZONES = f"""
 SELECT ARRAY(
@@ -246,12 +237,6 @@ class RoutedBatch:
 
     rows: Sequence[Record]
     task_queue: str
-
-
-async def has_live_jobs(conn: Connection, run_id: UUID, step_id: str) -> bool:
-    """Return whether the step has a pending or in-progress job."""
-    # Uses the index jobs_live.
-    return bool(await conn.fetchval(_HAS_LIVE_JOBS, run_id, step_id))
 
 
 async def announce_if_waiting(conn: Connection, dispatch_id: UUID) -> bool:
@@ -599,17 +584,6 @@ WHERE jobs.id = u.id
 
 _IDS = "SELECT uuidv7() FROM generate_series(1, $1)"
 
-# Jobs are already locked here, and a cancel holding the run's row may be waiting for them, so waiting could
-# deadlock. That transaction nudges the workflow, whose next call sets the reason.
-# Comparing the old value keeps a shard from restoring the reasons of other steps that it read earlier.
-_STORE_REASONS = """
-WITH free AS (
-  SELECT id FROM job_histories WHERE id = $1 AND closed_at IS NULL FOR NO KEY UPDATE SKIP LOCKED
-)
-UPDATE job_histories h SET blocked_reason = $2, blocked_reasons = $3
-FROM free
-WHERE h.id = free.id AND h.blocked_reasons = $4
-"""
 
 _READ_REASONS = "SELECT blocked_reason, blocked_reasons FROM job_histories WHERE id = $1"
 
@@ -674,19 +648,6 @@ def _explain_stop(step_id: str, step: Record) -> BlockedReason:
     if step["is_paused"]:
         return BlockedReason(BlockCode.PAUSED, step_id, "paused")
     return BlockedReason(BlockCode.TOOL_DISABLED, step_id, describe_disabled_tool(step["tool_id"]))
-
-
-async def store_reasons(
-    conn: Connection, run_id: UUID, stored: Record, reasons: Iterable[BlockedReason]
-) -> None:
-    """Replace the reasons why a run is blocked, if they differ from those that the caller has read.
-
-    `stored` has the run's columns `blocked_reason` and `blocked_reasons`.
-    """
-    ordered = sort_reasons(reasons)
-    sentence = join_reasons(ordered) or None
-    if sentence != stored["blocked_reason"] or ordered != load_reasons(stored["blocked_reasons"]):
-        await conn.execute(_STORE_REASONS, run_id, sentence, ordered, stored["blocked_reasons"])
 
 
 async def _create_dispatches(

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from runlane.core.offload import run_in_thread
+from runlane.core.outcomes import Outcome
 from runlane.core.redaction.scrub import scrub_excerpt, scrub_text
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record, encode_json
@@ -41,7 +42,7 @@ from runlane.registry.lifecycle.states import (
     JobVerb,
     decide_transition,
 )
-from runlane.scanning.tools.outcomes import JobReason, Outcome, parse_reason
+from runlane.scanning.tools.outcomes import JobReason, parse_reason
 
 MAX_MERGE_FAILURES: Final = 3
 """Failed merges after which a job fails. Source: job registry specification, "Results" (three attempts)."""

@@ -7,19 +7,17 @@ IDs of the others, to which the inventory merge copies the result.
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Final
 
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP
+from runlane.registry.lifecycle.new_jobs import Subject
 from runlane.registry.policies import coverage, exclusions
 from runlane.scanning.tools import Tool
 from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS
 from runlane.scanning.tools.portlists import format_ports, parse_ports
 from runlane.scanning.tools.workloads import PORTS_PER_JOB, scans_port_list
-
-Subject: TypeAlias = dict[str, Any]
-"""The columns of a job that is about to be created."""
 
 MAX_SHARING_ASSETS: Final = 5_000
 MAX_SHARING_TARGETS: Final = 250

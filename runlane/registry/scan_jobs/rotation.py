@@ -21,7 +21,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory.findings.locations import ended_recently_sql, finding_sql, of_host_sql
 from runlane.inventory.merging.folding import get_lesser_checks
-from runlane.registry.scan_jobs.port_jobs import Subject
+from runlane.registry.lifecycle.new_jobs import Subject
 from runlane.scanning.tools import Probe, Tool
 from runlane.scanning.tools.certificate_expiry import EXPIRY_WARNING, is_expiring
 from runlane.scanning.tools.checks import Check, builtin_checks, get_release, list_classes

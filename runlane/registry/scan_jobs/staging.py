@@ -19,13 +19,14 @@ from sqlalchemy.dialects.postgresql import insert
 
 from runlane.core.errors import Invalid, Unavailable
 from runlane.core.offload import MAX_INLINE_CHARS, run_in_thread
+from runlane.core.outcomes import Outcome
 from runlane.core.redaction.argv import scrub_argvs
 from runlane.core.redaction.scrub import scrub_excerpt, scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import uploads, workers
 from runlane.registry.lifecycle.guards import IN_PROGRESS
-from runlane.scanning.tools.outcomes import JobReason, Outcome, sum_rejections
+from runlane.scanning.tools.outcomes import JobReason, sum_rejections
 
 MAX_ERROR_CHARS = 2_000
 MAX_ARGUMENTS = 200

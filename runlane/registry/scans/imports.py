@@ -27,6 +27,7 @@ from runlane.core import names
 from runlane.core.addresses import is_allowed, parse_address
 from runlane.core.errors import Invalid, TooLarge
 from runlane.core.offload import run_in_thread
+from runlane.core.outcomes import Outcome
 from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.commands import enqueue_start
@@ -47,7 +48,7 @@ from runlane.registry.runs.start import check_scan_limit
 from runlane.registry.scan_jobs.staging import JobOutcome, ResultSubmission, stage_results
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
-from runlane.scanning.tools.outcomes import Outcome, add_rejection, sum_rejections
+from runlane.scanning.tools.outcomes import add_rejection, sum_rejections
 from runlane.scanning.tools.scan_files import ScanFormat
 from runlane.scanning.tools.scan_index import IndexEntry, ScanIndex
 

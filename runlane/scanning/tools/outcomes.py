@@ -93,22 +93,6 @@ def sum_rejections(*sources: object) -> dict[str, int]:
     return counts
 
 
-class Outcome(StrEnum):
-    """The outcome of one attempt to run a job."""
-
-    COMPLETED = "completed"
-    TOOL_FAILED = "tool_failed"
-    TIMED_OUT = "timed_out"
-    FATAL = "fatal"
-    SKIPPED = "skipped"
-    MERGE_FAILED = "merge_failed"
-    LOST = "lost"
-    RELEASED = "released"
-    REJECTED = "rejected"
-    CANCELLED = "cancelled"
-    STALE = "stale"
-
-
 def finding_key(check: str, url: str | None) -> str:
     """Return the key of the witness entry that applies only to one finding of a service."""
     return f"{FINDING_KEY_PREFIX}{check}{f' at {url}' if url else ''}".partition("?")[0]

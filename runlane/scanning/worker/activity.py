@@ -16,11 +16,11 @@ from temporalio import activity
 
 from runlane.core import names
 from runlane.core.errors import Refused, Unavailable
+from runlane.core.outcomes import Outcome
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import AttemptResult, BatchInput, BatchResult, ClaimedBatch
 from runlane.scanning.tools import Tool
 from runlane.scanning.tools.finding_identity import DIGEST_KEY_OPTION
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.batch import BatchSpec, ToolBatch
 from runlane.scanning.worker.children import call_periodically
 from runlane.scanning.worker.client import WorkerApi, retry_while_unavailable

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, cast
 
+from runlane.core.outcomes import Outcome
 from runlane.scanning.probes.egress import Egress
 from runlane.scanning.probes.job import BadInput, EgressDenied
 from runlane.scanning.probes.resolver import DnsLookupError, DnsTimeout
@@ -11,7 +12,7 @@ from runlane.scanning.protocol import ClaimedJob
 from runlane.scanning.tools.adapters.adapter import Adapter, BadTarget, ToolJob, read_job
 from runlane.scanning.tools.adapters.options import PORTS, ToolOptions
 from runlane.scanning.tools.exclusions import read_denied
-from runlane.scanning.tools.outcomes import JobReason, Outcome
+from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.portlists import MalformedPorts
 from runlane.scanning.tools.targets import TargetKind
 

@@ -10,9 +10,9 @@ from typing import Final
 import structlog
 
 from runlane.core.errors import Unavailable
+from runlane.core.outcomes import Outcome
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
 from runlane.scanning.tools import Tool
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.children import ChildProcess, ChildSpec, ExitInfo, Launcher, call_periodically
 from runlane.scanning.worker.config import ScanLimits
 from runlane.scanning.worker.confinement import ResourceLimits

@@ -9,11 +9,11 @@ from typing import Final, TypeAlias
 
 import orjson
 
+from runlane.core.outcomes import Outcome
 from runlane.scanning.protocol import ClaimedJob
 from runlane.scanning.tools.outcomes import (
     COVERAGE_DROPPED,
     JobReason,
-    Outcome,
     is_valid_coverage,
     parse_reason,
     sum_rejections,

@@ -7,6 +7,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from runlane.core.outcomes import Outcome
 from runlane.scanning.protocol import ClaimedJob
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
@@ -23,7 +24,6 @@ from runlane.scanning.tools.adapters.adapter import (
 )
 from runlane.scanning.tools.adapters.options import BadOption, ToolOptions, read_options
 from runlane.scanning.tools.exclusions import read_denied
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.tools.records import describe_rejection
 from runlane.scanning.worker.address_pinning import (
     EarlyOutcome,

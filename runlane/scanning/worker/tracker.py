@@ -7,13 +7,13 @@ from typing import Final
 
 import orjson
 
+from runlane.core.outcomes import Outcome
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
 from runlane.scanning.tools.adapters.adapter import RawRecord, ToolOutcome
 from runlane.scanning.tools.outcomes import (
     COVERAGE_DROPPED,
     MAX_COVERAGE_BYTES,
     JobReason,
-    Outcome,
     add_rejection,
     sum_rejections,
 )

@@ -11,12 +11,12 @@ import pytest_asyncio
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool, open_connection, open_pool, workspace_transaction
 from runlane.db.query import to_sql
-from runlane.inventory import trigger_queue
 from runlane.inventory.findings import triage
 from runlane.inventory.findings.lifecycle import FindingStatus
 from runlane.inventory.merging import assets
 from runlane.inventory.projects import membership
 from runlane.knowledge.documents import truth
+from runlane.registry.lifecycle import wakeups
 from runlane.registry.policies import rate_limits
 from tests.support.databases import Database
 from tests.support.factories import LOCATE_FINDINGS, insert_workspace
@@ -222,7 +222,7 @@ async def run_id(pool: Pool, new: UUID) -> UUID:
 
 
 async def test_run_end_reads_the_targets_only_if_a_trigger_matches(pool: Pool, run_id: UUID) -> None:
-    statement = ("run_targets", trigger_queue._QUEUE_RUN_END)
+    statement = ("run_targets", wakeups._QUEUE_RUN_END)
 
     assert await count_rows_read(pool, *statement, run_id=run_id, event="run.completed", event_id=None) == 0
     # One more row tells whether the run has any targets.
@@ -240,7 +240,7 @@ async def test_run_end_looks_up_each_target_by_id(
         workspace_transaction(api_pool, new) as conn,
     ):
         read = await count_rows_read(
-            conn, "targets", trigger_queue._QUEUE_RUN_END, run_id=run_id, event="run.failed", event_id=None
+            conn, "targets", wakeups._QUEUE_RUN_END, run_id=run_id, event="run.failed", event_id=None
         )
 
     assert read == ROWS

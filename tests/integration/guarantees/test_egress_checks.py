@@ -10,6 +10,7 @@ import pytest
 
 from runlane.clients.egress_policy import DeliveryRejected, EgressPolicy
 from runlane.clients.ssrf_guard import GuardedBackend, open_client
+from runlane.core.outcomes import Outcome
 from runlane.db.connection import Pool
 from runlane.registry.scan_jobs.claims import ClaimRequest, claim_jobs
 from runlane.scanning.catalog import TOOLS
@@ -18,7 +19,6 @@ from runlane.scanning.probes.job import EgressDenied, ProbeOptions
 from runlane.scanning.protocol import ClaimedJob
 from runlane.scanning.tools.adapters.adapter import Adapter
 from runlane.scanning.tools.adapters.options import ToolOptions
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.address_pinning import EarlyOutcome, pin_address
 from tests.support.bus.receivers import Reply, receiver
 from tests.support.factories import insert_network

@@ -15,6 +15,7 @@ from lanes.tasks import backlogs
 from runlane.bridge.bus.audit import AuditContext
 from runlane.clients.storage import Storage
 from runlane.core.errors import Conflict
+from runlane.core.outcomes import Outcome
 from runlane.db.connection import Connection, Pool
 from runlane.inventory.merging import merge
 from runlane.inventory.merging.observations import MergeJob
@@ -28,7 +29,6 @@ from runlane.registry.runs.rerun import remerge_job
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.finalization import MAX_MERGE_FAILURES, BatchEnding
 from runlane.scanning.tools import Category
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items

@@ -15,6 +15,7 @@ from activities.results import EndedBatch, FinalizeInput, FinalizeResult, Result
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditContext
 from runlane.clients.storage import Storage
+from runlane.core.outcomes import Outcome
 from runlane.db import locks
 from runlane.db.connection import Connection, Pool
 from runlane.registry.jobs import workflow_jobs
@@ -22,7 +23,6 @@ from runlane.registry.runs.cancel import cancel_jobs
 from runlane.registry.scan_jobs import finalization
 from runlane.registry.scan_jobs.finalization import BatchEnding, OpenAttempt
 from runlane.registry.scan_jobs.staging import stage_results
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.settings import Settings
 from tests.support.guards import (
     Crash,

@@ -14,11 +14,11 @@ from activities.runs import AdvanceInput, RunActivities
 from runlane.bridge.bus import audit_log, checkpoints, outbox
 from runlane.bridge.events import EVENT_POLICY
 from runlane.core import names
+from runlane.core.outcomes import Outcome
 from runlane.inventory.statistics.model import PROJECTED_EVENTS
 from runlane.registry.runs.advance import AdvanceRequest
 from runlane.registry.scan_jobs.dispatch import DispatchRequest
 from runlane.registry.scan_jobs.finalization import BatchEnding
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.applications import register_kinds
 from runlane.workspaces import members
 from tests.support.api_harness import ApiHarness, Caller

@@ -23,6 +23,7 @@ from temporalio import activity
 from temporalio.worker import Worker
 
 from runlane.core import names
+from runlane.core.outcomes import Outcome
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.start import RunRequest, StartRun, resolve_request, start_run
 from runlane.registry.scan_jobs.claims import ClaimResult
@@ -33,7 +34,7 @@ from runlane.scanning.probes.egress import Egress
 from runlane.scanning.probes.stream import serve_stream
 from runlane.scanning.protocol import BatchInput, BatchResult
 from runlane.scanning.tools import Probe
-from runlane.scanning.tools.outcomes import Outcome, parse_reason
+from runlane.scanning.tools.outcomes import parse_reason
 from runlane_sdk import Scope
 from tests.support.factories import insert_target
 from tests.support.registry.run_harness import RunHarness

@@ -5,12 +5,12 @@ from typing import Any, Self
 from uuid import UUID
 
 from runlane.core import names
+from runlane.core.outcomes import Outcome
 from runlane.db.connection import Connection, Pool
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.scan_jobs.claims import ClaimedJobRow, ClaimRequest, claim_jobs
 from runlane.registry.scan_jobs.dispatch import Dispatch, DispatchRequest, next_batches
 from runlane.registry.scan_jobs.staging import ResultSubmission
-from runlane.scanning.tools.outcomes import Outcome
 from tests.support.guards import commit
 from tests.support.registry.dispatched_run import OWNER, RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll

@@ -8,6 +8,7 @@ from uuid import uuid4
 
 import orjson
 
+from runlane.core.outcomes import Outcome
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
 from runlane.scanning.tools.adapters.adapter import (
@@ -26,7 +27,6 @@ from runlane.scanning.tools.adapters.adapter import (
 )
 from runlane.scanning.tools.adapters.options import ToolOptions, integer
 from runlane.scanning.tools.adapters.projectdiscovery import read_object
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.batch import BatchSpec, ToolBatch
 from runlane.scanning.worker.config import ScanLimits
 from runlane.scanning.worker.confinement import marked_processes

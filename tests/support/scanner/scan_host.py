@@ -19,6 +19,7 @@ from temporalio.worker import Worker
 
 from runlane.clients.storage import Storage, object_key
 from runlane.core import names
+from runlane.core.outcomes import Outcome
 from runlane.db.connection import Pool
 from runlane.registry.scan_jobs.claims import ClaimedJobRow, ClaimRequest, ClaimResult, claim_jobs
 from runlane.registry.scan_jobs.staging import (
@@ -29,7 +30,6 @@ from runlane.registry.scan_jobs.staging import (
     stage_results,
 )
 from runlane.scanning.protocol import BatchInput, BatchResult
-from runlane.scanning.tools.outcomes import Outcome
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,9 +10,9 @@ import httpx2
 import orjson
 
 from runlane.core import names
+from runlane.core.outcomes import Outcome
 from runlane.scanning.protocol import AttemptResult, ClaimedBatch, HeartbeatRequest, JoinRequest, JoinResponse
 from runlane.scanning.tools.checks import get_release
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.client import WorkerApi
 from runlane.scanning.worker.delivery import ResultSender
 from runlane.scanning.worker.spool import BatchIdentity, ResultPackage, Spool, pack_results

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from runlane.core.errors import Defect
+from runlane.core.outcomes import Outcome
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import ClaimedJob
 from runlane.scanning.tools import Category, find_tools
 from runlane.scanning.tools.adapters.options import ToolOptions
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.tools.workloads import scans_port_list
 from runlane.scanning.worker.address_pinning import EarlyOutcome, apply_job_options, pin_address
 from tests.support.paths import ROOT

@@ -10,8 +10,8 @@ import pytest
 import pytest_asyncio
 
 from runlane.cli.reports import describe_summary, list_causes
+from runlane.core.outcomes import Outcome
 from runlane.registry.scan_jobs.claims import ClaimedJobRow
-from runlane.scanning.tools.outcomes import Outcome
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import MEMBER, ConsoleClient, links_of, signed_in, text_of
 from tests.support.console.seed import run_lanes

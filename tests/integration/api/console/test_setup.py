@@ -5,7 +5,7 @@ from uuid import UUID
 import pytest
 
 from activities.runs import RunActivities
-from runlane.scanning.tools.outcomes import Outcome
+from runlane.core.outcomes import Outcome
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import ConsoleClient, anonymous, form_values, links_of, signed_in, text_of
 from tests.support.console.seed import FakeScanner

@@ -18,13 +18,13 @@ import pytest
 from playwright.async_api import Error as BrowserError
 
 from runlane.core.errors import Unavailable
+from runlane.core.outcomes import Outcome
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.probes import screenshot
 from runlane.scanning.probes.job import parse_job
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
 from runlane.scanning.tools.adapters.chromium import PROGRAM
 from runlane.scanning.tools.browser import PATH_VARIABLE
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.tools.records import ScreenshotRecord, parse_screenshot_record
 from runlane.scanning.tools.urls import parse_url
 from runlane.scanning.worker.batch import BatchSpec

@@ -11,12 +11,12 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from runlane.core.outcomes import Outcome
 from runlane.local.lab.server import Lab
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
 from runlane.scanning.tools import Category, parse_records
 from runlane.scanning.tools.adapters.adapter import PerJob
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.tools.records import PortRecord
 from runlane.scanning.worker.batch import BatchSpec
 from runlane.scanning.worker.children import Launcher

@@ -15,11 +15,11 @@ import pytest_asyncio
 
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core.config import DispatchLimits
+from runlane.core.outcomes import Outcome
 from runlane.registry.jobs import admission
 from runlane.registry.policies import pauses
 from runlane.registry.runs.start import resume_run
 from runlane.registry.scan_jobs.claims import ClaimedJobRow
-from runlane.scanning.tools.outcomes import Outcome
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until

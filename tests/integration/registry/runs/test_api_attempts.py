@@ -6,9 +6,9 @@ import orjson
 import pytest
 
 from runlane.clients.storage import Storage
+from runlane.core.outcomes import Outcome
 from runlane.db.connection import Pool
 from runlane.registry.scan_jobs.staging import JobOutcome, ResultSubmission
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.dispatched_run import RunShape, dispatched_run

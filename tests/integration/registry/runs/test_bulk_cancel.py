@@ -14,6 +14,7 @@ from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import Actor
 from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.core.outcomes import Outcome
 from runlane.db.connection import Pool
 from runlane.local.embedded.supervisor import Stack
 from runlane.registry.bulk import job_operations
@@ -22,7 +23,6 @@ from runlane.registry.runs import cancel
 from runlane.registry.runs import service as run_service
 from runlane.registry.runs.cancel import cancel_job
 from runlane.registry.scan_jobs import finalization
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.settings import Settings
 from tests.support.databases import Database, open_loader
 from tests.support.factories import add_jobs, insert_pending_run, insert_workspace

@@ -14,6 +14,7 @@ from runlane.bridge.bus.audit import AuditContext, StepIdentity
 from runlane.bridge.events import Actor
 from runlane.core import names
 from runlane.core.errors import Conflict
+from runlane.core.outcomes import Outcome
 from runlane.db.connection import Pool
 from runlane.registry.bulk.job_operations import abort, advance
 from runlane.registry.inspection.explain import explain_job
@@ -23,7 +24,6 @@ from runlane.registry.runs.cancel import CancelResult, cancel_run, cancel_step
 from runlane.registry.scan_jobs import finalization
 from runlane.registry.scan_jobs.claims import ClaimRequest, claim_jobs
 from runlane.registry.scan_jobs.dispatch import DispatchRequest, DispatchResult, next_batches
-from runlane.scanning.tools.outcomes import Outcome
 from tests.support.factories import insert_pending_run
 from tests.support.registry.dispatched_run import OWNER, RunShape, dispatched_run
 from tests.support.registry.run_harness import RunHarness, graph

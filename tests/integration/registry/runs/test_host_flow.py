@@ -13,6 +13,7 @@ from activities.runs import RunActivities, RunRef
 from runlane.bridge.bus.audit import AuditContext, StepIdentity
 from runlane.core.config import DispatchLimits
 from runlane.core.names import run_workflow_id
+from runlane.core.outcomes import Outcome
 from runlane.maintenance.recovery import rerun_failed_merges
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.inspection.outcome import get_run_outcome
@@ -22,7 +23,6 @@ from runlane.registry.runs.cancel import cancel_step
 from runlane.registry.runs.rerun import rerun_job
 from runlane.registry.scan_jobs.claims import ClaimedJobRow
 from runlane.registry.scan_jobs.dispatch import MAX_ADDRESS_JOBS
-from runlane.scanning.tools.outcomes import Outcome
 from tests.support.registry.run_harness import RunHarness
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until

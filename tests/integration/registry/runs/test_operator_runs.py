@@ -7,14 +7,14 @@ import pytest
 from temporalio.api.enums.v1 import EventType
 
 from runlane.bridge.bus.audit import AuditContext, StepIdentity
+from runlane.core.outcomes import Outcome
 from runlane.registry.bulk.job_operations import CancelFilter, begin_cancel
+from runlane.registry.lifecycle.blocked_reasons import PAUSED_RECHECK_S
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause
 from runlane.registry.runs.cancel import cancel_job, cancel_step
 from runlane.registry.runs.rerun import rerun_job, rerun_run
 from runlane.registry.scan_jobs.claims import ClaimedJobRow
-from runlane.registry.scan_jobs.dispatch import PAUSED_RECHECK_S
-from runlane.scanning.tools.outcomes import Outcome
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, enroll
 

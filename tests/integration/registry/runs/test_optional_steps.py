@@ -7,6 +7,7 @@ import pytest
 
 from runlane.clients.storage import Storage
 from runlane.core.names import run_workflow_id
+from runlane.core.outcomes import Outcome
 from runlane.db.connection import Pool
 from runlane.inventory.lists.queries import InventoryFilter
 from runlane.registry.definitions.model import parse_definition
@@ -16,7 +17,6 @@ from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.finalization import BatchEnding
 from runlane.reports.model import Report, build_report
 from runlane.scanning.tools import Category
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.tools.portlists import parse_ports
 from runlane.settings import Settings
 from tests.support.factories import insert_target

@@ -8,10 +8,10 @@ from temporalio.client import WorkflowExecutionStatus
 
 from runlane.core import names
 from runlane.core.config import DispatchLimits
+from runlane.core.outcomes import Outcome
 from runlane.registry.lifecycle.states import MAX_FAILURES
 from runlane.registry.scan_jobs.claims import ClaimedJobRow
 from runlane.registry.scan_jobs.staging import StagingResult
-from runlane.scanning.tools.outcomes import Outcome
 from tests.support.registry.run_harness import DISCONNECTED, RESTARTED, Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until

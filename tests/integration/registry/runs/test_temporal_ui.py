@@ -11,11 +11,11 @@ from temporalio.exceptions import ApplicationError
 
 from runlane.bridge.bus.audit import AuditContext, StepIdentity
 from runlane.core.config import DispatchLimits
+from runlane.core.outcomes import Outcome
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.inspection.job_counts import JobCount, sum_counts
 from runlane.registry.runs.cancel import cancel_run, cancel_step
 from runlane.registry.scan_jobs.claims import ClaimedJobRow
-from runlane.scanning.tools.outcomes import Outcome
 from tests.support.registry.run_harness import RunHarness, drop_duration, graph
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.registry.sweep_jobs import completed

@@ -12,11 +12,11 @@ from temporalio.testing import ActivityEnvironment
 from activities import staged_results
 from activities.results import EndedBatch, FinalizeInput, FinalizeResult, ResultActivities
 from runlane.clients.storage import Storage
+from runlane.core.outcomes import Outcome
 from runlane.db.connection import Pool
 from runlane.registry.scan_jobs.claims import ClaimedJobRow
 from runlane.registry.scan_jobs.staging import JobOutcome, ResultSubmission
 from runlane.scanning.tools import parse_records, staged
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.settings import Settings
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeScanWorker, enroll

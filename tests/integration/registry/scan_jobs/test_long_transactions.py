@@ -18,6 +18,7 @@ from benchmarks.growth import Dataset
 from lanes.consumer import base
 from lanes.relays.outbox import PLANNER_SETTINGS
 from runlane.bridge.bus import outbox
+from runlane.core.outcomes import Outcome
 from runlane.db.connection import IDLE_IN_TRANSACTION_S, Connection, Pool, open_pool
 from runlane.local.doctor.servers import LONG_TRANSACTION_S, evaluate_transactions
 from runlane.local.embedded.supervisor import Stack
@@ -25,7 +26,6 @@ from runlane.maintenance.db_health import OpenTransaction, can_see_all_transacti
 from runlane.registry.scan_jobs import finalization, staging
 from runlane.registry.scan_jobs.claims import ClaimRequest, claim_jobs
 from runlane.registry.scan_jobs.dispatch import DispatchRequest, next_batches
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.settings import Settings
 from tests.support.bus.event_bus import lane, running
 from tests.support.databases import Database

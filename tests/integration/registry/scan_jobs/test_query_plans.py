@@ -17,7 +17,7 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.fleet import routing
 from runlane.registry.inspection import explain, queries
 from runlane.registry.jobs import admission
-from runlane.registry.lifecycle import wakeups
+from runlane.registry.lifecycle import waits, wakeups
 from runlane.registry.policies import blackouts, fair_share
 from runlane.registry.scan_jobs import claims, dispatch, finalization, staging
 from tests.support.databases import DatabaseRecycler, populated_recycler
@@ -132,7 +132,7 @@ async def test_backlog_query_reads_few_buffers_on_a_large_table(pool: Pool, many
 
 
 async def test_live_job_check_skips_finished_jobs(pool: Pool, many_finished: UUID) -> None:
-    query_plan = await plan(pool, dispatch._HAS_LIVE_JOBS, many_finished, "a")
+    query_plan = await plan(pool, waits._HAS_LIVE_JOBS, many_finished, "a")
 
     assert "Seq Scan on jobs" not in query_plan
     assert re.search(r"jobs_(live|dispatchable)", query_plan)

@@ -6,8 +6,8 @@ from uuid import UUID
 import pytest
 
 from runlane.core.config import DispatchLimits
+from runlane.core.outcomes import Outcome
 from runlane.maintenance.model import SweepCounts, SweepPart
-from runlane.scanning.tools.outcomes import Outcome
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.scanner.scan_host import FakeResult

@@ -4,9 +4,9 @@ from uuid import UUID
 
 import pytest
 
+from runlane.core.outcomes import Outcome
 from runlane.db.connection import Pool
 from runlane.registry.scan_jobs.staging import JobOutcome, ResultSubmission, StagingResult, stage_results
-from runlane.scanning.tools.outcomes import Outcome
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import enroll
 

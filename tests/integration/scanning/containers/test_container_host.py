@@ -10,9 +10,9 @@ import pytest
 
 from api.health.model import CheckLevel
 from runlane.core.errors import Invalid, Unavailable
+from runlane.core.outcomes import Outcome
 from runlane.local.doctor.containers import check_containers
 from runlane.scanning.tools.connectors import ConnectorNetwork
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.config import ContainerSettings
 from runlane.scanning.worker.containers import MIB, ContainerSpec
 from runlane.scanning.worker.containers import host as container_host

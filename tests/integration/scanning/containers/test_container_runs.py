@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 
 from runlane.core import names
-from runlane.scanning.tools.outcomes import Outcome
+from runlane.core.outcomes import Outcome
 from runlane.scanning.worker.containers.engine import ContainerEngine
 from tests.integration.scanning.containers.container_jobs import (
     DONE,

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from runlane.core.errors import ImpossibleTransition
+from runlane.core.outcomes import Outcome
 from runlane.core.state_machine import StateMachine
 from runlane.registry.lifecycle.retry_backoff import release_delay, retry_delay
 from runlane.registry.lifecycle.states import (
@@ -22,7 +23,6 @@ from runlane.registry.lifecycle.states import (
     Priority,
     decide_transition,
 )
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.states import WORK_ITEMS
 
 MACHINES: list[StateMachine[Any, Any]] = [JOBS, STEPS, RUNS, WORK_ITEMS]

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.core.errors import Invalid
+from runlane.core.outcomes import Outcome
 from runlane.registry.definitions.model import parse_definition
 from runlane.scanning.catalog import PROGRAMS, TOOLS, config_errors
 from runlane.scanning.protocol import ClaimedJob
@@ -17,7 +18,6 @@ from runlane.scanning.tools import RateControl
 from runlane.scanning.tools.adapters.adapter import BadTarget, ProcessResult, ToolJob, read_job
 from runlane.scanning.tools.adapters.nmap_scripts import run_scripts
 from runlane.scanning.tools.adapters.options import PORTS, BadOption, ToolOptions, read_options, schema_errors
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.address_pinning import EarlyOutcome, pin_address
 from runlane.scanning.worker.worker import _candidate_toolsets
 from runlane.settings import Settings

@@ -13,9 +13,10 @@ from uuid import uuid4
 import pytest
 import pytest_asyncio
 
+from runlane.core.outcomes import Outcome
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
-from runlane.scanning.tools.outcomes import JobReason, Outcome
+from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.worker.batch import BatchSpec
 from runlane.scanning.worker.children import Launcher
 from runlane.scanning.worker.config import ScanLimits

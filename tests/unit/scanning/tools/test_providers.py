@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
+from runlane.core.outcomes import Outcome
 from runlane.scanning.catalog import config_errors
 from runlane.scanning.tools.adapters import subfinder
 from runlane.scanning.tools.adapters.adapter import ToolContext, ToolJob
 from runlane.scanning.tools.adapters.options import BadOption, ToolOptions, provider_file, read_options
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.children import Launcher
 from runlane.scanning.worker.programs import ProgramHost
 from runlane_sdk._engine.secret_refs import find_secret_names, resolve_references

@@ -7,9 +7,9 @@ from pathlib import Path
 import orjson
 import pytest
 
+from runlane.core.outcomes import Outcome
 from runlane.scanning.probes import webcheck, webcrawl, webprobe
 from runlane.scanning.protocol import AttemptResult
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.tools.records import parse_finding_record, parse_url_record
 from runlane.scanning.tools.redaction import redact_record, redact_urls, redact_value
 from runlane.scanning.tools.scan_index import open_scan_index

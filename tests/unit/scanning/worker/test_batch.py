@@ -11,10 +11,10 @@ from uuid import uuid4
 import pytest
 import structlog.testing
 
+from runlane.core.outcomes import Outcome
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
 from runlane.scanning.tools import Tool
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker import children
 from runlane.scanning.worker.batch import BatchSpec, ProbeBatch
 from runlane.scanning.worker.children import Launcher

@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from runlane.core.outcomes import Outcome
 from runlane.scanning.protocol import ClaimedJob
-from runlane.scanning.tools.outcomes import COVERAGE_DROPPED, MAX_COVERAGE_BYTES, JobReason, Outcome
+from runlane.scanning.tools.outcomes import COVERAGE_DROPPED, MAX_COVERAGE_BYTES, JobReason
 from runlane.scanning.worker.lines import (
     MAX_ERROR_CHARS,
     DoneLine,

@@ -12,8 +12,8 @@ import pytest
 import pytest_asyncio
 
 from runlane.core.errors import Invalid
+from runlane.core.outcomes import Outcome
 from runlane.scanning.protocol import AttemptResult, ClaimedBatch, ClaimedJob
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.batch import BatchSpec, ToolBatch
 from runlane.scanning.worker.children import Launcher
 from runlane.scanning.worker.commands import load_commands

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from runlane.core.outcomes import Outcome
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
     PerJob,
 )
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.children import Launcher
 from runlane.scanning.worker.programs import ProgramHost
 from tests.support.scanner.program_batches import (

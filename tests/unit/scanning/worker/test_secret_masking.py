@@ -7,8 +7,8 @@ from urllib.parse import quote
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
+from runlane.core.outcomes import Outcome
 from runlane.scanning.protocol import AttemptResult
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.secret_masking import MASK, MIN_FRAGMENT_CHARS, SecretMasker
 from runlane_sdk._engine.secret_refs import find_secret_names, resolve_references
 

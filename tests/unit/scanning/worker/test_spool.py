@@ -10,8 +10,8 @@ import orjson
 import pytest
 
 from runlane.core.errors import Conflict, Invalid, Refused, Unavailable
+from runlane.core.outcomes import Outcome
 from runlane.scanning.protocol import AttemptResult
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.client import WorkerApi, retry_while_unavailable
 from runlane.scanning.worker.delivery import ResultSender
 from runlane.scanning.worker.spool import BatchIdentity, ResultPackage, Spool, pack_results

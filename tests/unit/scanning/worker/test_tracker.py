@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
+from runlane.core.outcomes import Outcome
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
-from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.lines import DoneLine, RecordLine
 from runlane.scanning.worker.tracker import TIMEOUT_MARGIN_S, ProbeTracker
 
