@@ -28,6 +28,7 @@ from runlane.registry.runs.advance import AdvanceRequest
 from runlane.registry.runs.cancel import cancel_open_steps
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs import shards
+from runlane.registry.scans import host_flow
 from runlane.work.applications import register_kinds
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.bus.event_bus import cancelled
@@ -67,7 +68,7 @@ async def test_changes_to_a_run_wait_for_its_lock(pool: Pool, batch: SingleBatch
     operations: dict[str, Operation[object]] = {
         "admit": lambda conn: admission.admit_chunk(conn, run_id, "only"),
         "open shards": lambda conn: shards.open_shards(conn, run_id, "only", 0),
-        "pass hosts on": lambda conn: service.pass_hosts_on(conn, run_id),
+        "pass hosts on": lambda conn: host_flow.pass_hosts_on(conn, run_id),
         "advance": lambda conn: advance_run(conn, AdvanceRequest(run_id, OWNER.workflow_run_id)),
         "nudge again": lambda conn: commands.nudge_runs(conn, [run_id]),
     }

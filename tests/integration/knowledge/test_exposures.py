@@ -18,7 +18,8 @@ from runlane.inventory.projects.service import create_project
 from runlane.inventory.statistics.progress import read_progress
 from runlane.knowledge.exposures import service as exposures
 from runlane.maintenance.model import SweepPart
-from runlane.registry.runs.advance import AdvanceRequest, find_pending_matches
+from runlane.registry.runs.advance import AdvanceRequest
+from runlane.registry.scan_jobs.run_hooks import find_pending_matches
 from runlane.scanning.tools.records import RecordSeverity
 from tests.support.factories import insert_pending_run, insert_run_target, insert_workspace
 from tests.support.knowledge.advisories import CVE, LAB_ADVISORIES, cve, kev, osv

@@ -20,9 +20,8 @@ from runlane.local.embedded.supervisor import Stack
 from runlane.registry.bulk import job_operations
 from runlane.registry.bulk.job_operations import CancelFilter, abort, advance, begin_cancel
 from runlane.registry.runs import cancel
-from runlane.registry.runs import service as run_service
 from runlane.registry.runs.cancel import cancel_job
-from runlane.registry.scan_jobs import finalization
+from runlane.registry.scan_jobs import finalization, run_hooks
 from runlane.settings import Settings
 from tests.support.databases import Database, open_loader
 from tests.support.factories import add_jobs, insert_pending_run, insert_workspace
@@ -221,7 +220,7 @@ async def test_cancel_queries_do_not_read_finished_jobs(pool: Pool, workspace_id
         (job_operations._MATCHING_JOBS, [workspace_id, *[None] * 5, datetime.now(UTC), 1000]),
         (cancel._FIRST_CHUNK, [run_id, "a", 1000]),
         (job_operations._REMAINING_JOBS, [run_id, None, 1000]),
-        (run_service._EMPTY_DISPATCHES, [run_id, "run/x"]),
+        (run_hooks._EMPTY_DISPATCHES, [run_id, "run/x"]),
     ):
         found = await plan(pool, sql, *arguments)
 

@@ -17,12 +17,12 @@ from runlane.core.outcomes import Outcome
 from runlane.maintenance.recovery import rerun_failed_merges
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.inspection.outcome import get_run_outcome
-from runlane.registry.jobs import host_flow
-from runlane.registry.jobs.host_flow import MAX_LATE_ROUNDS
 from runlane.registry.runs.cancel import cancel_step
 from runlane.registry.runs.rerun import rerun_job
 from runlane.registry.scan_jobs.claims import ClaimedJobRow
 from runlane.registry.scan_jobs.dispatch import MAX_ADDRESS_JOBS
+from runlane.registry.scans import host_flow
+from runlane.registry.scans.host_flow import MAX_LATE_ROUNDS
 from tests.support.registry.run_harness import RunHarness
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until

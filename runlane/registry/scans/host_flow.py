@@ -25,6 +25,7 @@ from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.guards import COMPLETED, LIVE_JOB
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.lifecycle.waits import has_live_jobs
+from runlane.registry.runs.lookups import load_steps
 from runlane.scanning.tools import Category, FanOut
 from runlane_sdk._engine.step_graph import Condition, Step, find_upstream, tolerated_failures
 
@@ -109,12 +110,16 @@ class FlowResult:
     """The running scan steps that had all their jobs, and none unfinished, when the pass began."""
 
 
-async def pass_hosts_on(conn: Connection, run_id: UUID, steps: Sequence[Step]) -> FlowResult:
+async def pass_hosts_on(conn: Connection, run_id: UUID) -> tuple[FlowResult, list[Step]]:
     """Give each of a run's scan steps the hosts that are ready for it, and start it if necessary.
 
-    The caller read `steps` after taking `admission.lock_admission` and locking the run. Safe to repeat.
+    Also returns the run's steps afterwards. Safe to repeat.
     """
-    return await _Pass(conn, run_id, steps, await conn.fetch(_TOOLS, run_id)).run()
+    await admission.lock_admission(conn, run_id)
+    await conn.execute("SELECT FROM job_histories WHERE id = $1 FOR SHARE", run_id)
+    steps = await load_steps(conn, run_id)
+    result = await _Pass(conn, run_id, steps, await conn.fetch(_TOOLS, run_id)).run()
+    return result, await load_steps(conn, run_id)
 
 
 class _Pass:
