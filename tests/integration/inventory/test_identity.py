@@ -15,7 +15,7 @@ from runlane.db import locks
 from runlane.db.connection import Pool
 from runlane.inventory.statistics import summaries
 from runlane.inventory.statistics.model import AffectedResources
-from runlane.registry.jobs import admission
+from runlane.registry.scan_jobs import subjects
 from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.importer import Importer
@@ -174,7 +174,7 @@ async def test_summaries_and_reports_count_a_shared_finding_once(workspace: Work
 async def test_run_scans_each_host_once_for_its_most_specific_target(
     workspace: Workspace, pool: Pool, monkeypatch: pytest.MonkeyPatch, max_listed: int
 ) -> None:
-    monkeypatch.setattr(admission, "MAX_LISTED_ASSETS", max_listed)
+    monkeypatch.setattr(subjects, "MAX_LISTED_ASSETS", max_listed)
     await workspace.scan("lab.test")
     await workspace.scan("127.3.0.0/30")
     jobs = "SELECT spec ->> 'host', t.value FROM jobs j JOIN targets t ON t.id = target_id WHERE run_id = $1"

@@ -12,10 +12,10 @@ from runlane.db.connection import Pool
 from runlane.db.query import to_sql
 from runlane.inventory.merging.assets import ensure_primary_assets
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs import admission
 from runlane.registry.jobs.admission import admit_chunk, open_step
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs import scope, subjects
 from runlane.scanning.tools import FanOut
 from tests.support.factories import insert_target
 from tests.support.query_plans import plan
@@ -78,7 +78,7 @@ async def test_run_prepares_only_targets_that_may_lack_their_assets(
     targets = {row["id"]: row["value"] for row in await pool.fetch("SELECT id, value FROM targets")}
     definition = parse_definition({"name": "test", "jobs": {"only": {"run": "noop"}}})
     ensure = AsyncMock(wraps=ensure_primary_assets)
-    monkeypatch.setattr(admission, "ensure_primary_assets", ensure)
+    monkeypatch.setattr(scope, "ensure_primary_assets", ensure)
 
     async with pool.acquire() as conn, conn.transaction():
         await start_run(conn, StartRun(workspace_id, definition, list(targets), "test"))
@@ -105,9 +105,9 @@ async def test_chunk_of_a_large_step_reads_no_target_before_its_cursor(
     await pool.execute(MANY_RUNS, workspace_id)
     await pool.execute("ANALYZE targets, run_targets, job_histories")
 
-    page = {"scope_as_of": datetime.now(UTC), "after": admission._START_CURSOR, "chunk_size": 1000}
+    page = {"scope_as_of": datetime.now(UTC), "after": subjects._START_CURSOR, "chunk_size": 1000}
     tool = {"resolves_one_name": True, "finds_names": True}
-    statement = to_sql(admission._SUBJECTS[FanOut.TARGETS], run_id=run_id, **page, **tool)
+    statement = to_sql(subjects._SUBJECTS[FanOut.TARGETS], run_id=run_id, **page, **tool)
     query_plan = await plan(pool, *statement)
 
     assert re.search(r"Index (Only )?Scan using run_targets_pkey.*\n.*target_id > ", query_plan), query_plan

@@ -15,6 +15,7 @@ from runlane.registry.jobs import admission
 from runlane.registry.runs import start
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartedRun, StartRun, start_run
+from runlane.registry.scan_jobs import scope
 from tests.support.factories import insert_target
 
 pytestmark = pytest.mark.integration
@@ -100,14 +101,14 @@ async def test_run_with_too_many_addresses_is_rejected(pool: Pool, workspace_id:
             await start_run(conn, StartRun(workspace_id, definition, targets, "test"))
 
     assert rejected.value.code == "run.too_large"
-    assert await pool.fetchval("SELECT count(*) FROM assets") == 2 * admission.CHUNK_ASSETS
+    assert await pool.fetchval("SELECT count(*) FROM assets") == 2 * scope.CHUNK_ASSETS
 
 
 @pytest.mark.parametrize(("tool", "jobs"), [("dnsprobe", 5), ("portprobe", 20)])
 async def test_networks_become_assets_in_chunks(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch, tool: str, jobs: int
 ) -> None:
-    monkeypatch.setattr(admission, "CHUNK_ASSETS", 4)
+    monkeypatch.setattr(scope, "CHUNK_ASSETS", 4)
     definition = parse_definition({"name": "test", "jobs": {"only": {"run": tool}}})
     async with pool.acquire() as conn, conn.transaction():
         targets = [await insert_target(conn, workspace_id, "cidr", f"10.{n}.0.0/30") for n in range(5)]

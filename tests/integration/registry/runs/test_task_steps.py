@@ -12,7 +12,8 @@ import pytest
 import pytest_asyncio
 from temporalio.api.enums.v1 import EventType
 
-from runlane.registry.jobs import admission, task_jobs
+from runlane.registry.jobs import task_jobs
+from runlane.registry.scan_jobs import subjects
 from runlane.work.applications import mark_stopped, register_kinds
 from runlane_sdk import Client
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
@@ -143,7 +144,7 @@ async def test_caller_who_may_not_enqueue_can_only_run_a_saved_definition(idle: 
 async def test_task_runs_once_per_host_service_or_finding(
     idle: Runs, monkeypatch: pytest.MonkeyPatch, max_listed: int
 ) -> None:
-    monkeypatch.setattr(admission, "MAX_LISTED_ASSETS", max_listed)
+    monkeypatch.setattr(subjects, "MAX_LISTED_ASSETS", max_listed)
     await idle.add_hosts("lab.test", "a", "b")
     await idle.add_hosts("other.test", "c")
     tasks = {"host": "describe_host", "service": "describe_service", "finding": "rate"}

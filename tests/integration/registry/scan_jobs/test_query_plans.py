@@ -16,10 +16,9 @@ from runlane.registry.automation import firings, triggers
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.fleet import routing
 from runlane.registry.inspection import explain, queries
-from runlane.registry.jobs import admission
 from runlane.registry.lifecycle import waits, wakeups
 from runlane.registry.policies import blackouts, fair_share
-from runlane.registry.scan_jobs import claims, dispatch, finalization, staging
+from runlane.registry.scan_jobs import claims, dispatch, finalization, scope, staging
 from tests.support.databases import DatabaseRecycler, populated_recycler
 from tests.support.factories import insert_workspace
 from tests.support.query_plans import plan
@@ -246,9 +245,9 @@ async def test_pending_triggers_and_unprepared_targets_are_found_by_index(
     await pool.execute("VACUUM ANALYZE pending_triggers, workflow_definitions, run_targets, targets")
 
     called = await plan(pool, triggers._CREATE_COMMANDS)
-    unprepared = await plan(pool, f"SELECT {admission.is_unprepared_sql('$1::uuid')}", many_finished)
+    unprepared = await plan(pool, f"SELECT {scope.is_unprepared_sql('$1::uuid')}", many_finished)
     chunk = to_sql(
-        admission._PREPARE_CHUNK, run_id=many_finished, chunk_size=1_000, max_assets=admission.CHUNK_ASSETS
+        scope._PREPARE_CHUNK, run_id=many_finished, chunk_size=1_000, max_assets=scope.CHUNK_ASSETS
     )
     claimed_jobs = await plan(pool, *chunk)
 
