@@ -133,11 +133,13 @@ async def run_on_notify(
     step: Callable[[], Awaitable[bool | timedelta]],
     poll: timedelta,
     stop: asyncio.Event,
+    is_relevant: Callable[[str], bool] = lambda _payload: True,
 ) -> None:
     """Call `step` after each PostgreSQL notification on `channel`, until `stop` is set.
 
     `step` is also called whenever the interval `poll` passes without a notification. If `step` returns True,
-    it is called again immediately. If it returns an interval, that replaces `poll` once.
+    it is called again immediately. If it returns an interval, that replaces `poll` once. A notification is
+    ignored if `is_relevant` returns False for its payload.
 
     Raises:
         ConnectionResetError: The listening connection was lost. The caller's supervisor restarts the task.
@@ -147,7 +149,8 @@ async def run_on_notify(
     def on_payload(payload: str | None) -> None:
         if payload is None:
             lost.set()
-        wake.set()
+        if payload is None or is_relevant(payload):
+            wake.set()
 
     async with pool.acquire() as conn, listening(conn, channel, on_payload):
         clock = asyncio.get_running_loop().time

@@ -72,10 +72,10 @@ async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ho
     """Relay a connection until both sides close it. Raise `OSError` if the server is unreachable."""
     inner_reader, inner_writer = await asyncio.open_connection(host, port)
     with closing(inner_writer):
-        await asyncio.gather(_pipe(reader, inner_writer), _pipe(inner_reader, writer))
+        await asyncio.gather(pipe(reader, inner_writer), pipe(inner_reader, writer))
 
 
-async def _pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with suppress(OSError):
         while data := await reader.read(_CHUNK):
             writer.write(data)

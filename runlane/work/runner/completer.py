@@ -19,7 +19,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_data_error, is_timeout, is_transient
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
-from runlane.work.leases import LIMIT_LOCK_WAIT
+from runlane.work.leases import BATCH_LOCK_TIMEOUT, LIMIT_LOCK_WAIT
 from runlane.work.logs import record_logs
 from runlane.work.model import AttemptFailure, AttemptReport, AttemptSuccess, AttemptUsage, ReportOutcome
 from runlane.work.runner.in_flight import InFlightItem, unwritable_result
@@ -163,12 +163,14 @@ async def _write_reports(conn: Connection, reports: Sequence[AttemptReport]) -> 
     All `reports` must have the same Python type, such as `AttemptSuccess`. A report's usage counters, such as
     tokens, are stored even if the database rejects its outcome.
     """
-    await conn.execute(LIMIT_LOCK_WAIT)
+    successes = [each for each in reports if isinstance(each, AttemptSuccess)]
+    if not successes:  # `complete_items` sets the timeout without a statement of its own.
+        await conn.execute(LIMIT_LOCK_WAIT)
     if isinstance(reports[0], AttemptUsage):
         await record_usage(conn, reports)
         return ["stopped"] * len(reports)
     results = [
-        *await complete_items(conn, [each for each in reports if isinstance(each, AttemptSuccess)]),
+        *await complete_items(conn, successes, lock_timeout=BATCH_LOCK_TIMEOUT),
         *await fail_attempts(conn, [each for each in reports if isinstance(each, AttemptFailure)]),
     ]
     await record_usage(

@@ -8,6 +8,7 @@ from uuid import UUID
 import pytest
 
 from lanes.tasks import backlogs
+from runlane.core import names
 from runlane.db import parking, query
 from runlane.registry.jobs import attendance, task_jobs, watched_steps
 from runlane.registry.runs.advance import AdvanceRequest
@@ -233,3 +234,27 @@ async def test_replica_takes_the_steps_of_a_batch_that_another_has_not_locked(si
         assert await second.fetchval("SELECT count(*) FROM work_items") == 2
 
     assert await site.read("count(*) FROM work_items") == 3
+
+
+@pytest.mark.parametrize("is_announced", [True, False], ids=["hand-over", "next poll"])
+async def test_loop_ignores_an_attended_run_until_it_may_have_been_handed_over(
+    site: Site, monkeypatch: pytest.MonkeyPatch, is_announced: bool
+) -> None:
+    monkeypatch.setattr(backlogs, "TASK_POLL_INTERVAL", timedelta(days=1))
+    monkeypatch.setattr(watched_steps, "MIN_REVIEW_AGE", timedelta(days=1))
+    await site.start(a=echo())
+    async with site.pool.acquire() as conn:
+        await attendance.renew(conn, UUID(site.id), None)
+    label = names.run_subject(UUID(site.id))
+    for _ in range(2):  # The first pass is a poll.
+        await site.loop.run_pass()
+    assert not site.loop.needs_pass(label)
+    assert site.loop.needs_pass(names.run_subject(UUID(int=1)))
+
+    if is_announced:
+        assert site.loop.needs_pass(attendance.NEW_JOBS)
+    else:
+        site.loop._poll_due = 0
+        await site.loop.run_pass()
+
+    assert site.loop.needs_pass(label)

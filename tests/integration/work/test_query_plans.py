@@ -193,8 +193,8 @@ async def test_next_due_query_uses_only_partial_indexes(database: Database, crow
 async def test_worker_operations_use_the_primary_key(pool: Pool, crowded: UUID) -> None:
     found = "".join(
         [
-            await plan(pool, completion._LOCK_WITH_DEPENDENTS, workspace_ids=[], ids=[]),
-            await plan(pool, completion._COMPLETE, [], [], [], []),
+            await plan(pool, completion._LOCK_WITH_DEPENDENTS, workspace_ids=[], ids=[], timeout=None),
+            await plan(pool, completion._COMPLETE, workspace_ids=[], ids=[], tokens=[], usage=[], results=[]),
             await plan(pool, completion._UNBLOCK_DEPENDENTS, [], [], []),
             await plan(pool, leases._RENEW, [], [], [], [], []),
             await plan(pool, leases._RELEASE, [], [], [], True),
