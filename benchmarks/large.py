@@ -29,6 +29,7 @@ from runlane.maintenance.invariants import check
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.claims import ClaimRequest, claim_jobs
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.scanning.worker.confinement import marked_processes
 
 JOBS: Final = 100_000
@@ -220,7 +221,7 @@ async def measure_cancel(platform: Platform, pool: Pool, client: Client, targets
 
 async def _start(platform: Platform, pool: Pool, targets: list[UUID], config: dict[str, object]) -> UUID:
     definition = parse_definition({"name": "large", "jobs": {"only": {"run": "noop", "config": config}}})
-    request = StartRun(platform.workspace_id, definition, targets, "large", kind="bench")
+    request = StartRun(platform.workspace_id, definition, ScanOptions(targets), "large", kind="bench")
     async with pool.acquire() as conn, conn.transaction():
         return (await start_run(conn, request)).run_id
 

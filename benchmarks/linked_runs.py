@@ -20,6 +20,7 @@ from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.definitions.service import save_definition
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 
 CHILDREN: Final = 2_000
 CHAIN_LENGTH: Final = 1_000
@@ -61,7 +62,9 @@ async def measure(platform: Platform, pool: Pool, client: Client) -> list[Bound]
 
 
 async def _start(platform: Platform, pool: Pool, document: Mapping[str, object], **values: int) -> UUID:
-    request = StartRun(platform.workspace_id, parse_definition(document), [], "linked runs", input=values)
+    request = StartRun(
+        platform.workspace_id, parse_definition(document), ScanOptions(), "linked runs", input=values
+    )
     async with pool.acquire() as conn, conn.transaction():
         return (await start_run(conn, request)).run_id
 

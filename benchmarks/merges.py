@@ -46,6 +46,7 @@ from runlane.registry.runs.service import RunOwner
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.claims import ClaimedJobRow, ClaimRequest, claim_jobs
 from runlane.registry.scan_jobs.dispatch import DispatchRequest, next_batches
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.registry.scan_jobs.staging import JobOutcome, ObjectRef, ResultSubmission, stage_results
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
@@ -245,7 +246,7 @@ async def _stage(conn: Connection, storage: Storage, scan: _Scan, records: int) 
     await conn.execute(_SERVICES)
     worker_id = await conn.fetchval(_WORKER, workspace_id, uuid4().bytes * 2, incarnation := uuid4())
     definition = parse_definition({"name": "merges", "jobs": {"only": {"run": scan.tool}}})
-    started = await start_run(conn, StartRun(workspace_id, definition, target_ids, "merges"))
+    started = await start_run(conn, StartRun(workspace_id, definition, ScanOptions(target_ids), "merges"))
     await adopt_run(conn, started.run_id, _OWNER)
     call = DispatchRequest(
         run_id=started.run_id,

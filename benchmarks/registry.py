@@ -16,6 +16,7 @@ from runlane.db.connection import Pool
 from runlane.inventory.merging.assets import ensure_primary_assets
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from workflows.starters import RunToStart, start_run_workflow
 
 _SKIP_COMMAND = "UPDATE commands SET done_at = clock_timestamp() WHERE done_at IS NULL AND workflow_id = $1"
@@ -76,7 +77,9 @@ async def start(
     config = {"sleep_ms": load.sleep_ms} if load.sleep_ms else {}
     jobs = {f"s{n}": {"run": "noop", "config": config} for n in range(load.steps)}
     definition = parse_definition({"name": "bench", "jobs": jobs})
-    request = StartRun(workspace_id, definition, targets[: load.jobs_per_step], "bench", kind="bench")
+    request = StartRun(
+        workspace_id, definition, ScanOptions(targets[: load.jobs_per_step]), "bench", kind="bench"
+    )
     async with pool.acquire() as conn, conn.transaction():
         started = await start_run(conn, request)
         await conn.execute(_SKIP_COMMAND, names.run_workflow_id(started.run_id))

@@ -17,6 +17,7 @@ from runlane.cli.platform import Platform
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 
 HOSTS: Final = 10_000
 MAX_READ_S: Final = 10.0
@@ -72,7 +73,7 @@ async def measure_step(
 ) -> list[Bound]:
     definition, began = parse_definition({"name": "tasks", "jobs": steps}), time.monotonic()
     async with pool.acquire() as conn, conn.transaction():
-        request = StartRun(platform.workspace_id, definition, [target_id], "task step")
+        request = StartRun(platform.workspace_id, definition, ScanOptions([target_id]), "task step")
         run_id = (await start_run(conn, request)).run_id
     async with asyncio.timeout(large.TIMEOUT_S):
         while not await pool.fetchval(_IS_CLOSED, run_id):  # noqa: ASYNC110  # polling

@@ -14,6 +14,7 @@ from runlane.db.connection import Pool
 from runlane.maintenance.recovery import START_GRACE_S
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 
 RUNS: Final = 2_000
 MAX_RATIO: Final = 2.0
@@ -50,7 +51,8 @@ async def _fill(platform: Platform, pool: Pool, count: int) -> None:
             for number in range(first, min(first + CHUNK_SIZE, count)):
                 async with conn.transaction():
                     await start_run(
-                        conn, StartRun(platform.workspace_id, definitions[number % 2], [], "waiting")
+                        conn,
+                        StartRun(platform.workspace_id, definitions[number % 2], ScanOptions(), "waiting"),
                     )
         await wait_until(lambda: pool.fetchval(_HAVE_STARTED))
     await wait_until(lambda: pool.fetchval(f"SELECT ({_COUNT_WAITING}) = $1", count))

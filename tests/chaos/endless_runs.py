@@ -9,6 +9,7 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.workspaces.service import allow_networks
 from tests.e2e.installation import Installation, until
 
@@ -59,7 +60,9 @@ async def endless_run(installation: Installation, tool: str, targets: list[UUID]
         {"name": "endless", "jobs": {"only": {"run": tool, "config": dict(_OPTIONS[tool])}}}
     )
     async with installation.pool.acquire() as conn, conn.transaction():
-        run_id = (await start_run(conn, StartRun(workspace_id, definition, targets, "endless"))).run_id
+        run_id = (
+            await start_run(conn, StartRun(workspace_id, definition, ScanOptions(targets), "endless"))
+        ).run_id
 
     async def is_in_progress() -> bool:
         return await installation.jobs(run_id) == {JobStatus.IN_PROGRESS: len(targets)}

@@ -14,6 +14,7 @@ from runlane.cli.lab_scan import DEFINITION, scan_options, target_id
 from runlane.core.errors import Refused
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from tests.chaos.containers import Containers
 from tests.e2e.installation import DATABASE_ERRORS, Installation
 
@@ -143,7 +144,9 @@ class Load:
         workspace_id = self.installation.platform.workspace_id
         async with self.installation.pool.acquire() as conn, conn.transaction():
             definition = await read_definition(conn, workspace_id, dict(source))
-            request = StartRun(workspace_id, definition, targets, f"{definition.name} {kind}", kind=kind)
+            request = StartRun(
+                workspace_id, definition, ScanOptions(targets), f"{definition.name} {kind}", kind=kind
+            )
             return (await start_run(conn, request)).run_id
 
     async def _targets(self, kind: str, values: Sequence[str], tags: Sequence[str]) -> list[UUID]:

@@ -13,6 +13,7 @@ import asyncpg
 from runlane.core.backoff import pause
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from tests.chaos import step_tasks
 from tests.chaos.audit_checks import ChangeSignal, Operator, Request
 from tests.e2e.installation import until
@@ -116,7 +117,7 @@ class StepLoad:
         request = StartRun(
             self._platform.workspace_id,
             definition,
-            self._targets,
+            ScanOptions(self._targets),
             name,
             input={"fails": scenario.failed_step},
         )

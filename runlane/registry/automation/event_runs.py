@@ -156,13 +156,14 @@ async def start_runs(conn: Connection, payload: Mapping[str, Any]) -> None:
 
 
 def _for_event(request: StartRun, event: _Event, scopes: Sequence[Scope]) -> StartRun:
+    selection = _select_subject(request, event) if event.is_own_input else _select_scopes(scopes)
     return replace(
         request,
         created_by=f"event {event.event}",
         hops=event.hops,
         input=request.definition.select_event_fields(event.input) if event.is_own_input else event.input,
         supplied_by=event.supplied_by,
-        selection=_select_subject(request, event) if event.is_own_input else _select_scopes(scopes),
+        scan=replace(request.scan, selection=selection),
     )
 
 

@@ -41,7 +41,8 @@ from runlane.registry.lifecycle.run_links import lock_open_runs
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.policies.logins import add_login_sites
 from runlane.registry.runs.cancel import cancel_run
-from runlane.registry.runs.start import StartRun, get_sole_project, start_run
+from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions, get_sole_project
 from runlane.scanning.tools.exclusions import infer_exclusion
 
 MAX_MISSED_PER_SWEEP: Final = 200
@@ -354,9 +355,15 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
     start = StartRun(
         workspace_id=schedule.workspace_id,
         definition=await add_login_sites(conn, schedule.workspace_id, resolved.definition, schedule.scope),
-        target_ids=(),
-        selection=selection_from_scope(schedule.scope),
-        project_id=get_sole_project(schedule.scope),
+        scan=ScanOptions(
+            selection=selection_from_scope(schedule.scope),
+            project_id=get_sole_project(schedule.scope),
+            may_intrude=schedule.is_intrusive,
+            exclusions=[infer_exclusion(text) for text in template.get("exclude", ())],
+            rate_per_s=template.get("rate_per_s"),
+            is_exact=template.get("exact", False),
+            max_age_days=template["max_age_days"] if template.get("changed") else None,
+        ),
         name=schedule.name,
         priority=Priority(template["priority"]),
         created_by=firing.requested_by or schedule.created_by,
@@ -365,17 +372,12 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
         definition_id=resolved.definition_id,
         definition_version=resolved.version,
         release=resolved.release,
-        may_intrude=schedule.is_intrusive,
         input=template.get("input", {}),
         overrides=template["config"],
         supplied_by=schedule.supplied_by,
         key=template.get("key"),
         timeout_s=template.get("timeout_s"),
         scheduled_at=firing.due_at,
-        exclusions=[infer_exclusion(text) for text in template.get("exclude", ())],
-        rate_per_s=template.get("rate_per_s"),
-        is_exact=template.get("exact", False),
-        max_age_days=template["max_age_days"] if template.get("changed") else None,
     )
     return (await start_run(conn, start)).run_id
 

@@ -33,7 +33,8 @@ from runlane.inventory.trigger_queue import (
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, SavedDefinition, read_definition
 from runlane.registry.runs.reuse import ALREADY_STARTED
-from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
+from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import NO_TARGET, ScanOptions
 from runlane.work.chains import HOP_LIMIT, report_stop
 from runlane_sdk._engine.run_keys import INPUT_DIFFERS
 
@@ -155,14 +156,14 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> N
         return
     try:
         async with conn.transaction():
-            request = replace(
-                build_request(saved, await read_definition(conn, saved.workspace_id, saved.body)),
-                created_by=f"event {first_event}",
+            request = build_request(saved, await read_definition(conn, saved.workspace_id, saved.body))
+            scan = replace(
+                request.scan,
                 project_id=key.project_id,
-                hops=key.hops,
                 selection=TargetSelection(_MATCHING_TARGETS, key._asdict(), cte=_DEQUEUE),
                 may_be_empty=False,  # No event was in the trigger's scope then.
             )
+            request = replace(request, scan=scan, created_by=f"event {first_event}", hops=key.hops)
             matching = await query.fetch_records(conn, _MATCHING_EVENTS, **key._asdict())
             run_id = (await start_run(conn, request)).run_id
             if matching:
@@ -192,13 +193,12 @@ def build_request(saved: SavedDefinition, definition: Definition) -> StartRun:
     return StartRun(
         workspace_id=saved.workspace_id,
         definition=definition,
-        target_ids=(),
+        scan=ScanOptions(may_intrude=True),  # Saving an intrusive definition took the permission.
         name=definition.name,
         trigger="event",
         definition_id=saved.id,
         definition_version=saved.version,
         release=saved.release,
-        may_intrude=True,  # Saving an intrusive definition took the permission.
     )
 
 

@@ -31,6 +31,7 @@ from runlane.registry.jobs.step_counts import count_step_jobs
 from runlane.registry.jobs.task_jobs import STOP_WAIT_S
 from runlane.registry.jobs.workflow_jobs import JobEnding, end_jobs, start_jobs
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
+from runlane.registry.lifecycle.limits import TOO_MANY_OPEN
 from runlane.registry.lifecycle.run_links import IS_LAST
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.registry.runs import cancel, rerun, start
@@ -148,7 +149,7 @@ async def _start_children(
             async with conn.transaction():
                 running += await starter.start(job, earlier.get(job["identity"]))
         except Exception as error:
-            if isinstance(error, Refused) and error.code == start.TOO_MANY_OPEN:
+            if isinstance(error, Refused) and error.code == TOO_MANY_OPEN:
                 return StepProgress(retry_s=LIMIT_RETRY_S, obstacle=error.detail)
             if not parking.is_permanent(error):
                 raise

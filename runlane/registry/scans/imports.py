@@ -44,7 +44,7 @@ from runlane.registry.lifecycle.events import job_created_event
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
 from runlane.registry.runs.service import mark_running
-from runlane.registry.runs.start import check_scan_limit
+from runlane.registry.scan_jobs.scope import check_scan_limit
 from runlane.registry.scan_jobs.staging import JobOutcome, ResultSubmission, stage_results
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category

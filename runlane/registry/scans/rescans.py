@@ -36,6 +36,7 @@ from runlane.registry.definitions.service import read_definition
 from runlane.registry.inspection.outcome import get_run_outcome
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.scanning.catalog import LIBRARY_TOOL, TOOLS
 from runlane.scanning.tools import Category, FanOut
 from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
@@ -175,7 +176,12 @@ async def plan_rescan(conn: Connection, workspace_id: UUID, asset_id: UUID) -> S
         condition = step.condition if needs else Condition.SUCCESS
         steps.append(replace(step, needs=needs, config=config, condition=condition))
     name = f"Rescan of {asset['value']}"
-    return replace(run, definition=Definition("rescan", tuple(steps)), name=name, rescan_of=asset_id)
+    return replace(
+        run,
+        definition=Definition("rescan", tuple(steps)),
+        name=name,
+        scan=replace(run.scan, rescan_of=asset_id),
+    )
 
 
 async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> StartRun:
@@ -236,23 +242,23 @@ async def _plan_retest(conn: Connection, workspace_id: UUID, finding: Finding) -
         no_urls = {"report_urls": False} if known[tool_id].config.get("report_urls") else {}
         definition = definition.with_config({tool_id: {"only": [check_id], **no_urls}})
     name = f"Retest of {finding.check_id} on {finding.host}"
-    return replace(
-        run,
-        definition=definition,
-        name=name,
+    scan = replace(
+        run.scan,
         port=ports[0] if len(ports) == 1 else None,
         rescan_of=finding_id,
         selection=selection_from_hosts(list(hosts)),
     )
+    return replace(run, definition=definition, name=name, scan=scan)
 
 
 async def start_once(conn: Connection, run: StartRun, audit: AuditContext) -> tuple[UUID, RunStatus]:
     """Start a planned rescan or retest unless one is unfinished. Raises the errors of `start_run`."""
-    await locks.lock(conn, f"rescan/{run.rescan_of}")
-    latest = run.rescan_of and await find_latest_run(conn, run.workspace_id, run.rescan_of)
+    await locks.lock(conn, f"rescan/{run.scan.rescan_of}")
+    latest = run.scan.rescan_of and await find_latest_run(conn, run.workspace_id, run.scan.rescan_of)
     if latest and latest.closed_at is None:
         return latest.run_id, latest.status
-    run = replace(run, name=run.name[:_MAX_NAME_LENGTH], created_by=audit.name, may_intrude=audit.may_intrude)
+    scan = replace(run.scan, may_intrude=audit.may_intrude)
+    run = replace(run, name=run.name[:_MAX_NAME_LENGTH], created_by=audit.name, scan=scan)
     started = await start_run(conn, run)
     return started.run_id, RunStatus.ACCEPTED
 
@@ -405,16 +411,21 @@ async def _get_asset(conn: Connection, workspace_id: UUID, asset_id: UUID) -> Re
 async def _copy_scan(conn: Connection, asset: Record, earlier: Record | None) -> StartRun:
     workspace_id, host = asset["workspace_id"], asset["value"]
     run = StartRun(
-        workspace_id, _DEFAULT, (), host, Priority.HIGH, selection=selection_from_hosts([asset["id"]])
+        workspace_id,
+        _DEFAULT,
+        ScanOptions(selection=selection_from_hosts([asset["id"]])),
+        host,
+        Priority.HIGH,
     )
     if earlier is None:
         return run
-    return replace(
-        run,
-        definition=await read_definition(conn, workspace_id, earlier["definition"]),
+    definition = await read_definition(conn, workspace_id, earlier["definition"])
+    scan = replace(
+        run.scan,
         exclusions=[Exclusion(ExclusionKind(each["kind"]), each["value"]) for each in earlier["exclusions"]],
         rate_per_s=earlier["rate_per_s"],
     )
+    return replace(run, definition=definition, scan=scan)
 
 
 def _can_scan_alone(step: StepDefinition, host: str) -> bool:

@@ -21,10 +21,10 @@ from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.registry.jobs.workflow_jobs import NOT_FIXED, JobEnding, end_jobs, read_source
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB
+from runlane.registry.lifecycle.limits import TOO_MANY_OPEN
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.registry.runs.lookups import lock_run
-from runlane.registry.runs.start import TOO_MANY_OPEN
 from runlane.registry.scans import rescans
 from runlane.registry.scans.rescans import RetestResult
 from runlane_sdk._engine.definitions.control_options import RetestOptions, parse_finding_id

@@ -28,6 +28,7 @@ from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.rerun import remerge_job
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.finalization import MAX_MERGE_FAILURES, BatchEnding
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.scanning.tools import Category
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
@@ -252,7 +253,7 @@ async def test_each_task_job_follows_its_own_item(
     async with pool.acquire() as conn, conn.transaction():
         await register_kinds(conn, KINDS, "worker")
         definition = await read_definition(conn, workspace_id, document)
-        run_id = (await start_run(conn, StartRun(workspace_id, definition, [], "test"))).run_id
+        run_id = (await start_run(conn, StartRun(workspace_id, definition, ScanOptions(), "test"))).run_id
         await adopt_run(conn, run_id, OWNER)
 
     async def advance() -> list[ClaimRef]:

@@ -21,7 +21,7 @@ from runlane.inventory.sources import marks
 from runlane.inventory.targets import networks
 from runlane.knowledge.exposures import service as exposures
 from runlane.registry.policies import fair_share, rate_limits
-from runlane.registry.runs.start import check_scan_limit
+from runlane.registry.scan_jobs.scope import check_scan_limit
 from runlane.scanning.tools import Category
 from runlane.workspaces.api_keys import NewKey, create_key
 from tests.support.factories import insert_network, insert_workspace

@@ -28,6 +28,7 @@ from runlane.registry.runs.advance import AdvanceRequest
 from runlane.registry.runs.cancel import cancel_open_steps
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs import shards
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.registry.scans import host_flow
 from runlane.work.applications import register_kinds
 from tests.support.api_harness import ApiHarness, Caller
@@ -189,7 +190,7 @@ async def task_run(pool: Pool, workspace_id: UUID) -> UUID:
     async with pool.acquire() as conn, conn.transaction():
         await register_kinds(conn, KINDS, "worker")
         definition = await read_definition(conn, workspace_id, {"name": "test", "jobs": {"only": echo()}})
-        run = await start_run(conn, StartRun(workspace_id, definition, [], "test"))
+        run = await start_run(conn, StartRun(workspace_id, definition, ScanOptions(), "test"))
         await adopt_run(conn, run.run_id, OWNER)
     return run.run_id
 

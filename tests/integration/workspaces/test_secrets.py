@@ -17,6 +17,7 @@ from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.claims import ClaimRequest, attach_secrets, claim_jobs
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.settings import Settings
 from runlane.workspaces import secrets
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, open_api, served
@@ -123,7 +124,7 @@ async def test_run_with_an_unknown_secret_is_rejected(
 ) -> None:
     definition = parse_definition({"name": "t", "jobs": {"only": WITH_SECRET}})
     target_id = await insert_target(pool, workspace_id, "domain", "a.test")
-    start = StartRun(workspace_id, definition, [target_id], "t")
+    start = StartRun(workspace_id, definition, ScanOptions([target_id]), "t")
 
     async with pool.acquire() as conn:
         with pytest.raises(Invalid) as refusal:
@@ -139,7 +140,9 @@ async def dispatch_job(pool: Pool, workspace_id: UUID) -> UUID:
     definition = parse_definition({"name": "t", "jobs": {"only": WITH_SECRET}})
     async with pool.acquire() as conn, conn.transaction():
         target_id = await insert_target(conn, workspace_id, "domain", "a.test")
-        run_id = (await start_run(conn, StartRun(workspace_id, definition, [target_id], "t"))).run_id
+        run_id = (
+            await start_run(conn, StartRun(workspace_id, definition, ScanOptions([target_id]), "t"))
+        ).run_id
         dispatch_id: UUID = await conn.fetchval(
             """INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id,
                                        call_number, task_queue, priority, size)
@@ -285,7 +288,7 @@ async def test_scan_uses_the_secret_without_storing_it_anywhere(
         async with running.scan_worker(), running.pool.acquire() as conn:
             async with conn.transaction():
                 target_id = await insert_target(conn, running.workspace_id, "ip", "127.0.0.1")
-                start = StartRun(running.workspace_id, definition, [target_id], "t")
+                start = StartRun(running.workspace_id, definition, ScanOptions([target_id]), "t")
                 run_id = (await start_run(conn, start)).run_id
                 await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
             assert await running.wait_for_run(run_id) == "completed"

@@ -13,6 +13,7 @@ from runlane.registry.definitions.service import read_definition
 from runlane.registry.runs.service import RunOwner
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.dispatch import DispatchRequest, next_batches
+from runlane.registry.scan_jobs.scope import ScanOptions
 from tests.support.registry.run_changes import adopt_run
 
 _CALLS = count(1)
@@ -55,7 +56,7 @@ async def dispatched_run(pool: Pool, workspace_id: UUID, shape: RunShape | None 
         )
         targets = [row["id"] for row in rows]
         definition = await read_definition(conn, workspace_id, {"name": "test", "jobs": {"only": step}})
-        started = await start_run(conn, StartRun(workspace_id, definition, targets, "test"))
+        started = await start_run(conn, StartRun(workspace_id, definition, ScanOptions(targets), "test"))
         await adopt_run(conn, started.run_id, OWNER)
         call = DispatchRequest(
             run_id=started.run_id,

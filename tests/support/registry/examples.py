@@ -49,11 +49,11 @@ async def start_with_input(harness: RunHarness, example: "Example") -> UUID:
     request = RunRequest(
         harness.workspace_id,
         example.definition.name,
-        Scope(),
         None,
         Priority.NORMAL,
         {},
         "test",
+        scope=Scope(),
         input=example.input,
     )
     async with harness.pool.acquire() as conn, conn.transaction():

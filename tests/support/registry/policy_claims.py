@@ -8,6 +8,7 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.admission import admit_chunk
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.claims import ClaimRequest, ClaimResult, claim_jobs
+from runlane.registry.scan_jobs.scope import ScanOptions
 from tests.support.scanner.scan_host import enroll
 
 _DISPATCH_ALL = """
@@ -29,7 +30,7 @@ async def claim_all_hosts(pool: Pool, workspace_id: UUID) -> ClaimResult:
     )
     async with pool.acquire() as conn, conn.transaction():
         await conn.execute("SAVEPOINT trial")
-        run_id = (await start_run(conn, StartRun(workspace_id, definition, targets, "t"))).run_id
+        run_id = (await start_run(conn, StartRun(workspace_id, definition, ScanOptions(targets), "t"))).run_id
         while not (await admit_chunk(conn, run_id, "a")).is_done:
             pass
         batch = await conn.fetchval(

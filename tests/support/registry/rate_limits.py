@@ -9,6 +9,7 @@ from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.dispatch import DispatchRequest, DispatchResult, next_batches
+from runlane.registry.scan_jobs.scope import ScanOptions
 from tests.support.factories import insert_target
 from tests.support.scanner.scan_host import FakeScanWorker
 
@@ -21,7 +22,9 @@ async def create_batches(
     definition = parse_definition({"name": "t", "jobs": {"only": {"run": tool, "config": config}}})
     async with pool.acquire() as conn, conn.transaction():
         target_id = await insert_target(conn, workspace_id, "domain", f"{uuid4().hex}.test")
-        run_id = (await start_run(conn, StartRun(workspace_id, definition, [target_id], "t"))).run_id
+        run_id = (
+            await start_run(conn, StartRun(workspace_id, definition, ScanOptions([target_id]), "t"))
+        ).run_id
         await conn.execute(
             """INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, target_id,
                                  subject_id, spec, priority, ordinal)

@@ -133,7 +133,7 @@ class RealEstate:
         """Scan a scope, by default the zone. `options` are fields of `RunRequest`."""
         scope = scope or Scope(targets=[ZONE])
         request = RunRequest(
-            self.harness.workspace_id, definition, scope, None, Priority.NORMAL, {}, "test", **options
+            self.harness.workspace_id, definition, None, Priority.NORMAL, {}, "test", scope=scope, **options
         )
         async with self.harness.pool.acquire() as conn:
             planned = await resolve_request(conn, request)

@@ -18,6 +18,7 @@ from runlane.processes.temporal_workers import run_core, run_results
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.scanning.worker.config import ScanLimits, ScanSettings
 from runlane.scanning.worker.worker import run_scan_worker
 from runlane.settings import Settings
@@ -164,7 +165,10 @@ class WorkerHarness:
                 count,
             )
             started = await start_run(
-                conn, StartRun(self.workspace_id, definition, [row["id"] for row in rows], "test", priority)
+                conn,
+                StartRun(
+                    self.workspace_id, definition, ScanOptions([row["id"] for row in rows]), "test", priority
+                ),
             )
             await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
         return started.run_id

@@ -16,6 +16,7 @@ from runlane.registry.jobs.admission import admit_chunk, open_step
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs import scope, subjects
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.scanning.tools import FanOut
 from tests.support.factories import insert_target
 from tests.support.query_plans import plan
@@ -46,7 +47,9 @@ async def create_run(pool: Pool, workspace_id: UUID, *hosts: str) -> UUID:
     definition = parse_definition({"name": "test", "jobs": {"only": {"run": "noop"}}})
     targets = [await pool.fetchval(TARGET, workspace_id, host) for host in hosts]
     async with pool.acquire() as conn, conn.transaction():
-        return (await start_run(conn, StartRun(workspace_id, definition, targets, "test"))).run_id
+        return (
+            await start_run(conn, StartRun(workspace_id, definition, ScanOptions(targets), "test"))
+        ).run_id
 
 
 async def admit_next(pool: Pool, run_id: UUID) -> int:
@@ -81,7 +84,7 @@ async def test_run_prepares_only_targets_that_may_lack_their_assets(
     monkeypatch.setattr(scope, "ensure_primary_assets", ensure)
 
     async with pool.acquire() as conn, conn.transaction():
-        await start_run(conn, StartRun(workspace_id, definition, list(targets), "test"))
+        await start_run(conn, StartRun(workspace_id, definition, ScanOptions(list(targets)), "test"))
 
     ((_, _, prepared),) = [call.args for call in ensure.await_args_list]
     assert {targets[target_id] for target_id in prepared} == {"renamed.lab.test", "192.0.2.0/31"}
@@ -118,7 +121,7 @@ async def test_steps_of_one_run_are_admitted_serially(pool: Pool, workspace_id: 
     definition = parse_definition({"name": "t", "jobs": {"a": {"run": "noop"}, "b": {"run": "noop"}}})
     target_id = await pool.fetchval(TARGET, workspace_id, "h")
     async with pool.acquire() as conn, conn.transaction():
-        request = StartRun(workspace_id, definition, [target_id], "t")
+        request = StartRun(workspace_id, definition, ScanOptions([target_id]), "t")
         run_id = (await start_run(conn, request)).run_id
     await pool.execute(RESET_ADMISSION)
 
@@ -158,6 +161,6 @@ async def test_dns_checks_get_no_job_for_an_address(pool: Pool, workspace_id: UU
         await insert_target(pool, workspace_id, "domain", "a.test"),
     ]
     async with pool.acquire() as conn, conn.transaction():
-        await start_run(conn, StartRun(workspace_id, definition, targets, "test"))
+        await start_run(conn, StartRun(workspace_id, definition, ScanOptions(targets), "test"))
 
     assert await pool.fetchval("SELECT array_agg(spec ->> 'host') FROM jobs") == ["a.test"]

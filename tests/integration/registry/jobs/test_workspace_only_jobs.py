@@ -17,6 +17,7 @@ from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.service import RunOwner
 from runlane.registry.runs.start import RunRequest, StartRun, start_run
 from runlane.registry.scan_jobs.dispatch import DispatchRequest, DispatchResult, next_batches
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.registry.scans.plan import build_plan, draft_run
 from runlane_sdk import Scope
 from tests.support.factories import insert_target
@@ -51,7 +52,7 @@ class RoutingHarness:
             if targets[0][0] == "domain":
                 await conn.execute(NAME, ids[0], f"inside.{targets[0][1]}", INSIDE)
                 await conn.execute(NAME, ids[0], f"elsewhere.{targets[0][1]}", "192.168.7.7")
-            started = await start_run(conn, StartRun(self.workspace_id, PORTS, ids, "test"))
+            started = await start_run(conn, StartRun(self.workspace_id, PORTS, ScanOptions(ids), "test"))
             await adopt_run(conn, started.run_id, OWNER)
         return started.run_id
 
@@ -147,10 +148,10 @@ async def test_plan_routes_private_jobs_like_the_run(harness: RoutingHarness) ->
     request = RunRequest(
         harness.workspace_id,
         PORTS.as_json(),
-        Scope(targets=targets),
         "test",
         Priority.NORMAL,
         {},
+        scope=Scope(targets=targets),
         created_by="me",
     )
 

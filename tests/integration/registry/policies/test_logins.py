@@ -96,7 +96,7 @@ async def test_logs_show_credentials_only_at_the_named_site(
         run_id = await estate.scan(definition, may_intrude=True)
         supplier = await conn.fetchval("SELECT id FROM assets WHERE value = $1", f"supplier.{ZONE}")
         rescan = await plan_rescan(conn, run_harness.workspace_id, supplier)
-        rescan_id = await estate.start(replace(rescan, may_intrude=True))
+        rescan_id = await estate.start(replace(rescan, scan=replace(rescan.scan, may_intrude=True)))
         await estate.finish_runs()
         outcomes = [
             await get_run_outcome(conn, run_harness.workspace_id, each) for each in (run_id, rescan_id)

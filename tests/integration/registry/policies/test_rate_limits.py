@@ -15,6 +15,7 @@ from runlane.registry.inspection.explain import explain_run
 from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.policies import rate_limits
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
@@ -107,7 +108,9 @@ async def test_run_is_rejected_with_required_rate_when_limit_is_too_low(
         pool, None if scope == "platform" else workspace_id, 10, target_id if scope == "target" else None
     )
     steps = {"all": {"run": "portprobe", "config": {"ports": "1-65535"}}, "few": {"run": "portprobe"}}
-    request = StartRun(workspace_id, parse_definition({"name": "t", "jobs": steps}), [target_id], "t")
+    request = StartRun(
+        workspace_id, parse_definition({"name": "t", "jobs": steps}), ScanOptions([target_id]), "t"
+    )
 
     async with pool.acquire() as conn:
         with pytest.raises(Invalid) as refused:

@@ -9,6 +9,7 @@ import pytest
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_target
@@ -47,7 +48,7 @@ async def test_open_runs_of_other_workspaces_do_not_count(pool: Pool, workspace_
     for owner_id in (workspace_id, other_id):
         async with pool.acquire() as conn, conn.transaction():
             target_id = await insert_target(conn, owner_id, "domain", "a.test")
-            await start_run(conn, StartRun(owner_id, definition, [target_id], "test"))
+            await start_run(conn, StartRun(owner_id, definition, ScanOptions([target_id]), "test"))
 
     assert await pool.fetchval("SELECT count(*) FROM job_histories") == 2
 

@@ -10,6 +10,7 @@ from runlane.core.config import DispatchLimits
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.claims import ClaimedJobRow
+from runlane.registry.scan_jobs.scope import ScanOptions
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, enroll
 
@@ -40,7 +41,9 @@ async def start(run_harness: RunHarness, assets: int) -> UUID:
     """Start a run with one job in the step `long` and one job per asset in the step `many`."""
     async with run_harness.pool.acquire() as conn, conn.transaction():
         target_id = await conn.fetchval(ASSETS, run_harness.workspace_id, assets)
-        started = await start_run(conn, StartRun(run_harness.workspace_id, DEFINITION, [target_id], "test"))
+        started = await start_run(
+            conn, StartRun(run_harness.workspace_id, DEFINITION, ScanOptions([target_id]), "test")
+        )
         await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
     await run_harness.relay()
     return started.run_id

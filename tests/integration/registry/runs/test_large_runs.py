@@ -20,6 +20,7 @@ from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs import dispatch
 from runlane.registry.scan_jobs.claims import ClaimedJobRow
 from runlane.registry.scan_jobs.dispatch import DispatchRequest, next_batches
+from runlane.registry.scan_jobs.scope import ScanOptions
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.run_changes import adopt_run
 from tests.support.registry.run_harness import RunHarness, graph
@@ -108,7 +109,7 @@ async def test_batches_are_full_while_due_jobs_exceed_the_counting_limit(
     async with pool.acquire() as conn, conn.transaction():
         rows = await conn.fetch(TARGETS, workspace_id, 60)
         started = await start_run(
-            conn, StartRun(workspace_id, graph(a=[]), [row["id"] for row in rows], "test")
+            conn, StartRun(workspace_id, graph(a=[]), ScanOptions([row["id"] for row in rows]), "test")
         )
         await adopt_run(conn, started.run_id, OWNER)
         calls = [

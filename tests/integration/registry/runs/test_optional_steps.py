@@ -15,6 +15,7 @@ from runlane.registry.runs.lookups import load_steps
 from runlane.registry.runs.service import RunState, resync_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.finalization import BatchEnding
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.reports.model import Report, build_report
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.portlists import parse_ports
@@ -42,7 +43,7 @@ async def start(pool: Pool, workspace_id: UUID, steps: object) -> RunState:
     definition = parse_definition({"name": "test", "jobs": steps})
     async with pool.acquire() as conn, conn.transaction():
         target_id = await insert_target(conn, workspace_id, "domain", "a.test")
-        started = await start_run(conn, StartRun(workspace_id, definition, [target_id], "test"))
+        started = await start_run(conn, StartRun(workspace_id, definition, ScanOptions([target_id]), "test"))
         await adopt_run(conn, started.run_id, OWNER)
         return await resync_run(conn, started.run_id, run_workflow_id(started.run_id))
 
@@ -135,7 +136,10 @@ async def test_own_nuclei_templates_never_run_on_shared_workers(
         await start_run(
             conn,
             StartRun(
-                merge_harness.workspace_id, definition, [merge_harness.target_id], "test", may_intrude=True
+                merge_harness.workspace_id,
+                definition,
+                ScanOptions([merge_harness.target_id], may_intrude=True),
+                "test",
             ),
         )
 
@@ -167,8 +171,8 @@ async def test_unknown_and_fragile_services_are_left_to_intrusive_scans(
 
     async with merge_harness.pool.acquire() as conn, conn.transaction():
         await conn.execute("UPDATE asset_services SET first_seen = now(), last_seen = now()")
-        run = StartRun(merge_harness.workspace_id, definition, [merge_harness.target_id], "test")
-        await start_run(conn, replace(run, may_intrude=intrusive))
+        run = StartRun(merge_harness.workspace_id, definition, ScanOptions([merge_harness.target_id]), "test")
+        await start_run(conn, replace(run, scan=replace(run.scan, may_intrude=intrusive)))
 
     ports = "SELECT string_agg(coalesce(spec ->> 'port', spec ->> 'open_ports'), ',') FROM jobs"
     assert parse_ports(await merge_harness.pool.fetchval(ports)) == parse_ports(expected)

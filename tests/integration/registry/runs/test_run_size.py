@@ -16,6 +16,7 @@ from runlane.registry.runs import start
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartedRun, StartRun, start_run
 from runlane.registry.scan_jobs import scope
+from runlane.registry.scan_jobs.scope import ScanOptions
 from tests.support.factories import insert_target
 
 pytestmark = pytest.mark.integration
@@ -36,7 +37,9 @@ async def begin(pool: Pool, workspace_id: UUID, steps: int, targets: int) -> Sta
             workspace_id,
             targets,
         )
-        return await start_run(conn, StartRun(workspace_id, definition, [row["id"] for row in rows], "test"))
+        return await start_run(
+            conn, StartRun(workspace_id, definition, ScanOptions([row["id"] for row in rows]), "test")
+        )
 
 
 async def test_request_admits_few_jobs_and_leaves_the_rest_to_the_workflow(
@@ -95,10 +98,10 @@ async def test_run_with_too_many_addresses_is_rejected(pool: Pool, workspace_id:
     targets = [row["id"] for row in rows]
 
     async with pool.acquire() as conn, conn.transaction():
-        await start_run(conn, StartRun(workspace_id, definition, targets[:64], "test"))
+        await start_run(conn, StartRun(workspace_id, definition, ScanOptions(targets[:64]), "test"))
     with pytest.raises(Invalid) as rejected:
         async with pool.acquire() as conn, conn.transaction():
-            await start_run(conn, StartRun(workspace_id, definition, targets, "test"))
+            await start_run(conn, StartRun(workspace_id, definition, ScanOptions(targets), "test"))
 
     assert rejected.value.code == "run.too_large"
     assert await pool.fetchval("SELECT count(*) FROM assets") == 2 * scope.CHUNK_ASSETS
@@ -112,7 +115,9 @@ async def test_networks_become_assets_in_chunks(
     definition = parse_definition({"name": "test", "jobs": {"only": {"run": tool}}})
     async with pool.acquire() as conn, conn.transaction():
         targets = [await insert_target(conn, workspace_id, "cidr", f"10.{n}.0.0/30") for n in range(5)]
-        run_id = (await start_run(conn, StartRun(workspace_id, definition, targets, "test"))).run_id
+        run_id = (
+            await start_run(conn, StartRun(workspace_id, definition, ScanOptions(targets), "test"))
+        ).run_id
         assert await conn.fetchval("SELECT count(*) FROM assets") == 8
         while not (await admission.admit_chunk(conn, run_id, "only")).is_done:
             pass
@@ -125,7 +130,7 @@ async def test_networks_become_assets_in_chunks(
 async def test_targets_beyond_the_limit_are_not_mistaken_for_unknown_ones(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch, unknown: list[UUID], code: str
 ) -> None:
-    monkeypatch.setattr(start, "MAX_TARGETS", 2)
+    monkeypatch.setattr(scope, "MAX_TARGETS", 2)
     definition = parse_definition({"name": "test", "jobs": {"only": {"run": "noop"}}})
     rows = await pool.fetch(
         """INSERT INTO targets (workspace_id, kind, value)
@@ -136,6 +141,6 @@ async def test_targets_beyond_the_limit_are_not_mistaken_for_unknown_ones(
 
     with pytest.raises((Invalid, NotFound)) as rejected:
         async with pool.acquire() as conn, conn.transaction():
-            await start_run(conn, StartRun(workspace_id, definition, targets, "test"))
+            await start_run(conn, StartRun(workspace_id, definition, ScanOptions(targets), "test"))
 
     assert rejected.value.code == code

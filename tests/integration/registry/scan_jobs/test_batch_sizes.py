@@ -10,6 +10,7 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.lifecycle.batch_sizes import LARGE_STEP
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.dispatch import DispatchRequest, next_batches
+from runlane.registry.scan_jobs.scope import ScanOptions
 
 pytestmark = pytest.mark.integration
 
@@ -24,7 +25,7 @@ async def start_step(pool: Pool, workspace_id: UUID, tool: str, targets: int) ->
     target_ids = [row["id"] for row in await pool.fetch(TARGETS, workspace_id, targets)]
     definition = parse_definition({"name": "n", "jobs": {"a": {"run": tool}}})
     async with pool.acquire() as conn, conn.transaction():
-        started = await start_run(conn, StartRun(workspace_id, definition, target_ids, "test"))
+        started = await start_run(conn, StartRun(workspace_id, definition, ScanOptions(target_ids), "test"))
         await conn.execute("UPDATE job_histories SET owner = 'r'")
     return DispatchRequest(started.run_id, workspace_id, "w", "r", "r", 1, {"a": 10})
 

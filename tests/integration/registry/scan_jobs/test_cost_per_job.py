@@ -19,6 +19,7 @@ from runlane.db.connection import Connection, Pool, open_connection
 from runlane.local.embedded.supervisor import Stack
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.settings import Settings
 from tests.support.bus import event_bus
 from tests.support.registry.dispatched_run import OWNER
@@ -43,7 +44,9 @@ async def run_jobs(pool: Pool, settings: Settings, workspace_id: UUID, targets: 
     definition = parse_definition({"name": "test", "jobs": {"only": {"run": "noop"}}})
     host = await enroll(pool, workspace_id)
     async with pool.acquire() as conn, conn.transaction():
-        run_id = (await start_run(conn, StartRun(workspace_id, definition, targets, "test"))).run_id
+        run_id = (
+            await start_run(conn, StartRun(workspace_id, definition, ScanOptions(targets), "test"))
+        ).run_id
         await adopt_run(conn, run_id, OWNER)
     driver = RunDriver(pool, Storage(settings.storage), workspace_id, run_id)
     while dispatches := (await driver.request_batches(capacity=4, min_size=BATCH, max_size=BATCH)).dispatches:

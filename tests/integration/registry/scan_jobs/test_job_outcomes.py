@@ -13,6 +13,7 @@ from runlane.db.connection import Pool
 from runlane.inventory.merging.merge import merge
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.registry.scan_jobs.staging import ResultSubmission
 from runlane.scanning.probes.job import ProbeResult
 from runlane.scanning.protocol import ClaimedJob
@@ -74,7 +75,9 @@ async def admit(site: MergeHarness, tool: str) -> list[tuple[str | None, str]]:
     """Start a one-step run, and return the address and status of each job for the harness's asset."""
     definition = parse_definition({"name": "test", "jobs": {"only": {"run": tool}}})
     async with site.pool.acquire() as conn, conn.transaction():
-        run = await start_run(conn, StartRun(site.workspace_id, definition, [site.target_id], "test"))
+        run = await start_run(
+            conn, StartRun(site.workspace_id, definition, ScanOptions([site.target_id]), "test")
+        )
     jobs = """
     SELECT spec ->> 'address', status FROM jobs
     WHERE workspace_id = $1 AND run_id = $2 AND asset_id = $3 ORDER BY ordinal

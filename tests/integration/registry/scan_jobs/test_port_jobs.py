@@ -17,6 +17,7 @@ from runlane.registry.inspection.outcome import get_run_outcome
 from runlane.registry.jobs import admission
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs import port_jobs
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.registry.scan_jobs.web_context import get_web_context
 from runlane.registry.scans.rescans import plan_rescan, plan_retest
 from runlane.reports.model import build_report
@@ -77,7 +78,9 @@ async def start(site: MergeHarness, scanner: str = "portprobe", **config: object
     targets = [row[0] for row in await site.rows("SELECT id FROM targets WHERE workspace_id = $1")]
     async with site.pool.acquire() as conn, conn.transaction():
         definition = await read_definition(conn, site.workspace_id, document)
-        site.run_id = (await start_run(conn, StartRun(site.workspace_id, definition, targets, "t"))).run_id
+        site.run_id = (
+            await start_run(conn, StartRun(site.workspace_id, definition, ScanOptions(targets), "t"))
+        ).run_id
     return await admit(site, "ports")
 
 

@@ -11,6 +11,7 @@ from runlane.registry.inspection.outcome import get_run_outcome
 from runlane.registry.jobs import admission
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs import rotation
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.portlists import builtin_ports, format_ports, parse_ports
@@ -33,7 +34,9 @@ class Host:
         document = {"name": "t", "jobs": {"ports": {"run": "portprobe", "config": {"ports": ports}}}}
         async with site.pool.acquire() as conn, conn.transaction():
             definition = await read_definition(conn, site.workspace_id, document)
-            run = StartRun(site.workspace_id, definition, [site.target_id], "t", max_age_days=max_age)
+            run = StartRun(
+                site.workspace_id, definition, ScanOptions([site.target_id], max_age_days=max_age), "t"
+            )
             site.run_id = (await start_run(conn, run)).run_id
             await admission.open_step(conn, site.run_id, "ports")
             while not (await admission.admit_chunk(conn, site.run_id, "ports")).is_done:

@@ -20,6 +20,7 @@ from runlane.registry.definitions.connectors import NewConnector, save_connector
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.scanning.tools.connectors import Manifest, load_manifest, read_manifest
 from runlane.scanning.worker.config import ContainerSettings
 from runlane.scanning.worker.containers.engine import ContainerEngine
@@ -69,7 +70,7 @@ async def start(
             *target,
         )
         started = await start_run(
-            conn, StartRun(full_deployment.workspace_id, definition, [target_id], "test")
+            conn, StartRun(full_deployment.workspace_id, definition, ScanOptions([target_id]), "test")
         )
         await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
     return started.run_id

@@ -12,6 +12,7 @@ from runlane.cli.seed import register_connectors
 from runlane.db.connection import Pool
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.scanning.tools.connectors import load_manifest, read_manifest
 from runlane.settings import Settings
 from tests.support.paths import ROOT
@@ -40,7 +41,9 @@ async def scan(harness: WorkerHarness, port: int) -> list[tuple[str, str]]:
     async with harness.pool.acquire() as conn, conn.transaction():
         definition = await read_definition(conn, harness.workspace_id, document)
         targets = [await conn.fetchval("SELECT id FROM targets")]
-        started = await start_run(conn, StartRun(harness.workspace_id, definition, targets, "test"))
+        started = await start_run(
+            conn, StartRun(harness.workspace_id, definition, ScanOptions(targets), "test")
+        )
         await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
     assert await harness.wait_for_run(started.run_id) == "completed"
     assert set(await harness.attempts(started.run_id)) == {"completed"}

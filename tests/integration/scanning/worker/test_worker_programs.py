@@ -19,6 +19,7 @@ from api.worker_protocol import routes
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, parse_definition
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.scanning.tools.fingerprints import recog
 from runlane.scanning.worker.children import Launcher
 from runlane.scanning.worker.enrollment import JoinFailed
@@ -70,7 +71,9 @@ async def scan_sites(full_deployment: WorkerHarness, ports: list[int], *addresse
         targets = [
             await insert_target(conn, full_deployment.workspace_id, "ip", address) for address in addresses
         ]
-        started = await start_run(conn, StartRun(full_deployment.workspace_id, definition, targets, "test"))
+        started = await start_run(
+            conn, StartRun(full_deployment.workspace_id, definition, ScanOptions(targets), "test")
+        )
         await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
     return started.run_id
 
@@ -130,7 +133,7 @@ async def test_running_worker_gets_fingerprints_and_reports_its_templates(
             target_id = await insert_target(conn, full_deployment.workspace_id, "ip", site.host)
             definition = parse_definition({"name": "t", "jobs": steps})
             run = await start_run(
-                conn, StartRun(full_deployment.workspace_id, definition, [target_id], "test")
+                conn, StartRun(full_deployment.workspace_id, definition, ScanOptions([target_id]), "test")
             )
             await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
         assert await full_deployment.wait_for_run(run.run_id) == "completed"
@@ -151,7 +154,9 @@ async def test_definition_with_all_programs_finds_and_ends_findings(
 
     async def scan(definition: Definition) -> dict[str, str]:
         async with pool.acquire() as conn, conn.transaction():
-            started = await start_run(conn, StartRun(workspace_id, definition, [target_id], "test"))
+            started = await start_run(
+                conn, StartRun(workspace_id, definition, ScanOptions([target_id]), "test")
+            )
             await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
         assert await full_deployment.wait_for_run(started.run_id, wait_s=300) == "completed"
         assert (await full_deployment.statuses(started.run_id)).keys() == {"completed"}
@@ -252,7 +257,7 @@ async def test_run_continues_past_discovered_host_that_is_not_allowed(
         definition = parse_definition({"name": "t", "jobs": steps})
         async with full_deployment.pool.acquire() as conn, conn.transaction():
             started = await start_run(
-                conn, StartRun(full_deployment.workspace_id, definition, [target_id], "test")
+                conn, StartRun(full_deployment.workspace_id, definition, ScanOptions([target_id]), "test")
             )
             await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
 

@@ -13,6 +13,7 @@ from runlane.db.connection import Pool
 from runlane.processes.temporal_workers import run_core, run_results
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.settings import Settings
 from tests.support.factories import insert_target
 from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harness
@@ -59,7 +60,9 @@ async def scan(harness: WorkerHarness, port: int) -> UUID:
     )
     async with harness.pool.acquire() as conn, conn.transaction():
         target_id = await insert_target(conn, harness.workspace_id, "ip", "127.0.0.1")
-        started = await start_run(conn, StartRun(harness.workspace_id, definition, [target_id], "test"))
+        started = await start_run(
+            conn, StartRun(harness.workspace_id, definition, ScanOptions([target_id]), "test")
+        )
         await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
     return started.run_id
 
