@@ -64,6 +64,7 @@ from runlane.registry.inspection.explain import (
 from runlane.registry.inspection.queries import Job, JobDetail
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.registry.runs import cancel, rerun
+from runlane.registry.scans import remerge
 from runlane.scanning.tools.staged import TooManyBytes, filter_lines
 
 router = create_router("jobs")
@@ -145,7 +146,7 @@ async def remerge_job(
     request = idempotent_request(access, f"POST /v1/jobs/{job_id}/remerge", key, options)
 
     return await responder.respond(
-        conn, request, lambda: rerun.remerge_job(conn, access.workspace_id, job_id, audit)
+        conn, request, lambda: remerge.remerge_job(conn, access.workspace_id, job_id, audit)
     )
 
 

@@ -25,7 +25,7 @@ from runlane.registry.jobs.workflow_jobs import RECORDED, without_snapshot_sql
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS
 from runlane.registry.lifecycle.run_links import IS_LAST
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS
-from runlane.registry.runs.rerun import REMERGE_KEY
+from runlane.registry.scans.remerge import REMERGE_KEY
 from runlane.work.states import ENDED, WorkStatus
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 

@@ -25,10 +25,10 @@ from runlane.registry.definitions.service import read_definition
 from runlane.registry.fleet.presence import handle_lost_workers
 from runlane.registry.runs.advance import AdvanceRequest
 from runlane.registry.runs.cancel import cancel_run
-from runlane.registry.runs.rerun import remerge_job
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.finalization import MAX_MERGE_FAILURES, BatchEnding
 from runlane.registry.scan_jobs.scope import ScanOptions
+from runlane.registry.scans.remerge import remerge_job
 from runlane.scanning.tools import Category
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds

@@ -11,8 +11,8 @@ from runlane.core.errors import Conflict
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs.cancel import cancel_run, cancel_step
-from runlane.registry.runs.rerun import remerge_job
 from runlane.registry.scan_jobs.finalization import MAX_MERGE_FAILURES, BatchEnding
+from runlane.registry.scans.remerge import remerge_job
 from tests.support.registry.dispatched_run import DispatchedRun, RunShape, dispatched_run
 from tests.support.registry.run_changes import close_run, close_step
 from tests.support.registry.run_harness import RunHarness

@@ -1,4 +1,4 @@
-"""The code map and the table owners in the documentation hold for the code."""
+"""The code map, the table owners and the boundaries of the engine and the SDK hold for the code."""
 
 import ast
 import re
@@ -20,6 +20,8 @@ SQL_WRITE = re.compile(
     re.I,
 )
 WRITER = re.compile(r"(?!with_for_)(?:\w+_)?(?:insert|update|delete)|copy_(?:records_)?to_table")
+SQL_KEYWORD = re.compile(r"\b(SELECT|FROM|JOIN|INTO|UPDATE)\b")
+PRIVATE_IMPORT = re.compile(r"\brunlane_sdk(\.\w+)*(\._(?!_)\w+|\s+import\s+(\([^)]*?|[\w ,]*?)\b_(?!_)\w+)")
 TABLES = tables.metadata.tables
 
 
@@ -28,6 +30,18 @@ def read_rows(page: str, heading: str) -> list[list[list[str]]]:
     section = (ROOT / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     rows = [line.strip("|").split("|") for line in section.splitlines() if line.startswith("| `")]
     return [[re.findall(r"`(.+?)`", cell) for cell in row] for row in rows]
+
+
+def read_table_owners() -> dict[str, str]:
+    """Return the package that owns each table, according to the documentation."""
+    rows = read_rows("docs/concepts/architecture.md", "Table owners")
+    owner_of_module = {module: row[0][0] for row in rows if len(row) == 2 for module in row[1]}
+    return {
+        table.name: owner_of_module[module.name]
+        for module in iter_modules(tables.__path__)
+        for table in vars(import_module(f"{tables.__name__}.{module.name}")).values()
+        if isinstance(table, Table)
+    }
 
 
 def find_written_tables(source: str, names: Mapping[str, object]) -> set[str]:
@@ -76,6 +90,31 @@ def find_written_tables(source: str, names: Mapping[str, object]) -> set[str]:
     return (written | set(listed)) & TABLES.keys()
 
 
+def find_named_tables(source: str, names: Mapping[str, object]) -> set[str]:
+    """Return the tables that a module's statements read or write. `names` are its globals."""
+    nodes = list(ast.walk(ast.parse(source)))
+    docstrings = {id(node.value) for node in nodes if isinstance(node, ast.Expr)}
+    values = list(names.values())
+    for node in nodes:
+        match node:
+            case ast.Constant(value=str(text)) if id(node) not in docstrings:
+                values.append(text)
+            case ast.JoinedStr():
+                values.append(ast.unparse(node))
+            case ast.Attribute(value=ast.Name(id=module), attr=name):
+                values.append(getattr(names.get(module), name, None))
+    named = {value.name for value in values if isinstance(value, Table)}
+    for text in (value for value in values if isinstance(value, str)):
+        if text in TABLES or SQL_KEYWORD.search(text):
+            named.update(re.findall(r"(?<![$.\w])\w+", text))
+    return named & TABLES.keys()
+
+
+def find_private_imports(text: str) -> list[str]:
+    """Return the references to private modules of the SDK in Python code or on a page that shows some."""
+    return [match[0] for match in PRIVATE_IMPORT.finditer(text)]
+
+
 @pytest.mark.parametrize(
     "source",
     [
@@ -114,14 +153,8 @@ def test_each_way_to_write_is_found(source: str) -> None:
 
 def test_only_its_owner_writes_to_a_table() -> None:
     rows = read_rows("docs/concepts/architecture.md", "Table owners")
-    owner_of_module = {module: row[0][0] for row in rows if len(row) == 2 for module in row[1]}
     allowed = {(module, table) for row in rows if len(row) == 3 for module in row[0] for table in row[1]}
-    owners = {
-        table.name: owner_of_module[module.name]
-        for module in iter_modules(tables.__path__)
-        for table in vars(import_module(f"{tables.__name__}.{module.name}")).values()
-        if isinstance(table, Table)
-    }
+    owners = read_table_owners()
     crossings = set()
     for path in (path for folder in ("runlane", *TOP_LEVEL) for path in (ROOT / folder).rglob("*.py")):
         source = path.read_text()
@@ -134,6 +167,55 @@ def test_only_its_owner_writes_to_a_table() -> None:
 
     assert owners.keys() == TABLES.keys()
     assert crossings == allowed
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "SQL = 'SELECT FROM scratch s, assets a'",
+        "def f(conn): conn.execute(f'SELECT FROM {NAME} s, assets a')",
+        "def f(): return lookup_sql('assets', 'id = $1')",
+        "def f(): return select(tables.assets)",
+    ],
+)
+def test_each_way_to_name_a_table_is_found(source: str) -> None:
+    assert find_named_tables(source, {"tables": tables}) == {"assets"}
+
+
+def test_engine_names_no_table_of_the_inventory() -> None:
+    inventory = {table for table, owner in read_table_owners().items() if owner == "inventory"}
+    crossings = set()
+    for package in ("runs", "jobs"):
+        for path in (ROOT / "runlane" / "registry" / package).glob("*.py"):
+            module = import_module(f"runlane.registry.{package}.{path.stem}")
+            names = {name: value for name, value in vars(module).items() if name != "__doc__"}
+            named = find_named_tables(path.read_text(), names)
+            crossings |= {(module.__name__, table) for table in named & inventory}
+
+    assert "assets" in inventory
+    assert not crossings
+
+
+@pytest.mark.parametrize(
+    ("source", "is_private"),
+    [
+        ("import runlane_sdk._engine.cron", True),
+        ("from runlane_sdk.testing._runs import Run", True),
+        ("from runlane_sdk import task, _discovery", True),
+        ("from runlane_sdk import (\n    task,\n    _discovery,\n)", True),
+        ("from runlane_sdk import __version__, current_run\n_LIMIT = 1", False),
+    ],
+)
+def test_each_way_to_import_a_private_module_is_found(source: str, *, is_private: bool) -> None:
+    assert bool(find_private_imports(source)) == is_private
+
+
+def test_examples_and_guides_import_only_the_public_sdk() -> None:
+    patterns = ("examples/**/*.py", "examples/**/*.md", "docs/guides/**/*.md", "README.md", "sdk/README.md")
+    texts = {path: path.read_text() for pattern in patterns for path in ROOT.glob(pattern)}
+
+    assert any("from runlane_sdk import" in text for text in texts.values())
+    assert not {path: found for path, text in texts.items() if (found := find_private_imports(text))}
 
 
 def test_code_map_has_one_row_per_package() -> None:

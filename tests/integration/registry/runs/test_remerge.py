@@ -7,8 +7,9 @@ import pytest
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.runs.rerun import RerunResult, remerge_job
+from runlane.registry.runs.rerun import RerunResult
 from runlane.registry.scan_jobs.claims import ClaimedJobRow
+from runlane.registry.scans.remerge import remerge_job
 from tests.support.factories import insert_workspace
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
