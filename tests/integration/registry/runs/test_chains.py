@@ -209,6 +209,21 @@ async def test_input_that_no_longer_fits_holds_the_chain_until_a_version_takes_i
     assert await _statuses(flow) == ["completed", "running"]
 
 
+async def test_next_run_that_is_refused_while_it_is_stored_holds_the_chain(flow: Flow) -> None:
+    await _start(flow, MORE)
+    (first,) = await flow.claim()
+    # The chain has no target for this scan, which shows only after the next run has been inserted.
+    await flow.save("loop", MORE | {"ports": {"run": "portprobe"}}, repeat="more")
+    await flow.queue.complete(first.ref, result={})
+
+    (held,) = await _chain(flow)
+    assert (held["status"], held["next_id"]) == ("running", None)
+    assert "nothing to scan" in held["status_text"]
+
+    await flow.save("loop", MORE, repeat="more")
+    assert await _statuses(flow) == ["completed", "running"]
+
+
 async def test_unread_value_that_no_longer_fits_holds_the_chain(flow: Flow) -> None:
     await _start(flow, INBOX)
     for key in ("a", "b"):

@@ -249,6 +249,20 @@ async def test_failure_past_a_childs_pivot_holds_the_parents_undo_until_a_rerun_
     assert await flow.state() == ("completed", [])
 
 
+async def test_rerun_that_keeps_a_child_is_still_past_the_childs_pivot(flow: Flow) -> None:
+    await flow.save("kid", {"ship": SHIPMENT["ship"]})
+    await flow.start(charge=CHARGE, refund=REFUND, kid=call("charge"), mail=echo("kid"))
+    await flow.complete()
+    await flow.complete()
+    await flow.crash()
+
+    await flow.rerun(failed=True)
+    await flow.crash()
+
+    assert not await flow.claim()
+    assert await flow.state() == ("failed", ["refund"])
+
+
 @pytest.mark.parametrize(
     ("child", "undos"), [(SAGA, ["steps.refund"]), (SAGA | {"refund": None}, ["steps.echo"])]
 )
