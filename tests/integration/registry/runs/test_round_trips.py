@@ -2,15 +2,16 @@
 
 A step's round trips are sequential, so each one adds the network's latency to every step.
 
-The processes also poll, and a stalled machine makes a workflow hand its run over to the lanes process. Both
-add round trips that depend on time. So each statement counts with its lowest number in several runs, and only
-as often as nearly every step repeats it.
+Round trips that depend on elapsed time must not decide the result. The frequent polls are therefore slowed
+down. Others remain, and a stalled machine makes a workflow hand its run over to the lanes process. So each
+statement counts with its lowest number in several runs, and only as often as most steps repeat it.
 """
 
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
@@ -27,12 +28,25 @@ from tests.support.work.work_runner_harness import queue_worker
 
 pytestmark = pytest.mark.integration
 
-MAX_ROUND_TRIPS_PER_STEP: Final = 50
+MAX_ROUND_TRIPS_PER_STEP: Final = 48
 
 EXTRA_STEPS: Final = len(quick_workflows.long.steps) - len(quick_workflows.short.steps)
 MIN_ROUNDS: Final = 3
 """The first round also opens connections and prepares statements."""
 MAX_ROUNDS: Final = 10
+
+FREQUENT_POLLS: Final = (
+    "lanes.relays.outbox.POLL_INTERVAL",
+    "lanes.tasks.backlogs.TASK_POLL_INTERVAL",
+    "runlane.work.runner.executor.RESERVED_CHECK_INTERVAL",
+    "runlane.work.runner.executor.SUCCESSOR_WAIT",
+)
+
+
+@pytest.fixture(autouse=True)
+def slow_down_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    for interval in FREQUENT_POLLS:
+        monkeypatch.setattr(interval, timedelta(seconds=10))
 
 
 @asynccontextmanager
