@@ -108,6 +108,11 @@ def is_due_sql(loop: Loop, unit: str) -> str:
   SELECT unit FROM parked_units WHERE loop = '{loop.name}' AND retry_at > statement_timestamp()))"""
 
 
+def is_parked_sql(loop: Loop, unit: str) -> str:
+    """Build the condition that the unit named by the SQL expression `unit` has an error to forget."""
+    return f"({unit})::text = ANY (ARRAY(SELECT unit FROM parked_units WHERE loop = '{loop.name}'))"
+
+
 def unpark_sql(loop: Loop, units: str) -> str:
     """Build the statement that forgets the errors of the units which the query `units` names."""
     return f"DELETE FROM parked_units WHERE loop = '{loop.name}' AND unit = ANY(ARRAY({units}))"

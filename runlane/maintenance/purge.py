@@ -24,6 +24,7 @@ from runlane.registry.runs.cancel import cancel_run
 from runlane.work.admin import cancel_items
 from runlane.work.model import ItemSelector
 from runlane.work.states import WorkStatus
+from runlane_sdk._engine.run_state import StopRequest
 
 REASON: Final = "The workspace was deleted."
 REPEAT_AFTER: Final = timedelta(hours=1)
@@ -73,7 +74,7 @@ async def stop_next(conn: Connection, workspace_id: UUID) -> bool:
         await enqueue_schedule_sync(conn, workspace_id, schedule_id)
         await nudge_firings(conn, schedule_id)
     elif run_id := await lock_one(tables.job_histories, closed_at=None):
-        await cancel_run(conn, workspace_id, run_id, audit, force=True)
+        await cancel_run(conn, workspace_id, run_id, audit, StopRequest.FORCE)
     else:
         for status in (WorkStatus.PENDING, WorkStatus.RUNNABLE, WorkStatus.RUNNING):
             if await cancel_items(conn, workspace_id, ItemSelector(status=status), audit):

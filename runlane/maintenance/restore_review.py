@@ -32,6 +32,7 @@ from runlane.registry.runs.cancel import cancel_run
 from runlane.work.admin import cancel_items
 from runlane.work.model import ItemSelector
 from runlane.work.registry import BUILT_IN
+from runlane_sdk._engine.run_state import StopRequest
 
 REASON: Final = "Discarded after a restore."
 _AUDIT: Final = AuditContext(reason=REASON)
@@ -152,7 +153,7 @@ async def _discard_events(conn: Connection, workspace_id: UUID, ids: Sequence[st
 async def _discard_runs(conn: Connection, workspace_id: UUID, ids: Sequence[str]) -> None:
     for run_id in sorted(map(UUID, ids)):
         with suppress(Conflict):  # A harmless scan is not paused, and may just have ended.
-            await cancel_run(conn, workspace_id, run_id, _AUDIT, force=True)
+            await cancel_run(conn, workspace_id, run_id, _AUDIT, StopRequest.FORCE)
         # The rest of a large run is cancelled in the background, which a release could overtake.
         await _cancel_all(conn, workspace_id, ItemSelector(label=names.run_subject(run_id)))
 

@@ -56,7 +56,6 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
-    from runlane_sdk._engine.step_graph import CancelOutcome
     from runlane_sdk.client import Client, ItemHandle
     from runlane_sdk.effects import FollowUp, FollowUpOptions, Function, Statement, Writer
     from runlane_sdk.errors import (
@@ -76,7 +75,7 @@ if TYPE_CHECKING:
     from runlane_sdk.hooks import hook
     from runlane_sdk.kinds import ClaimLane, Limit, Payload, WorkKind
     from runlane_sdk.models import Finding, Host, Service
-    from runlane_sdk.outcomes import Failure
+    from runlane_sdk.outcomes import CancelOutcome, Failure
     from runlane_sdk.runs import Decision, ReceiveRef, RunHandle, StepRef
     from runlane_sdk.scope import Scope
     from runlane_sdk.snoozes import Snooze

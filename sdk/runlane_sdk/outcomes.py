@@ -1,4 +1,6 @@
-"""The values that a step can take in place of a task's result."""
+"""How something has ended: a failure that a step can take as a value, and the answer to a cancellation."""
+
+from enum import StrEnum
 
 from pydantic import BaseModel
 
@@ -16,3 +18,14 @@ class Failure(BaseModel, frozen=True):
 
     code: str
     message: str
+
+
+class CancelOutcome(StrEnum):
+    """The outcome of a request to cancel a run. Only `CANCELLED` is truthy."""
+
+    CANCELLED = "cancelled"  # the run will not complete
+    PENDING = "pending"  # its started tasks decide between the other two
+    TOO_LATE = "too_late"  # it goes on, or has already ended
+
+    def __bool__(self) -> bool:
+        return self is CancelOutcome.CANCELLED

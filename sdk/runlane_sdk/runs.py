@@ -10,13 +10,14 @@ from uuid import UUID
 
 from pydantic import BaseModel, ValidationError
 
-from runlane_sdk._engine.step_graph import UNSUCCESSFUL, CancelOutcome, Condition
+from runlane_sdk._engine.step_graph import UNSUCCESSFUL, Condition
 from runlane_sdk._values.snapshots import FindModule, take_snapshot
 from runlane_sdk._values.untyped import as_plain_json
 from runlane_sdk._values.values import ValueType, dump_undeclared
 from runlane_sdk.client import QUEUE_OVERRIDES, Client
 from runlane_sdk.errors import ApiError, InvalidInput, PermanentError, RunFailed
 from runlane_sdk.models import Run
+from runlane_sdk.outcomes import CancelOutcome
 from runlane_sdk.tasks import FUNCTION_ATTRIBUTES, Task
 
 T = TypeVar("T")

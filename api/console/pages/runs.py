@@ -62,12 +62,14 @@ from runlane.registry.inspection.queries import Run, find_repeating_step, get_de
 from runlane.registry.inspection.timeline import Phase
 from runlane.registry.lifecycle.rerun_plans import plan_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus
-from runlane.registry.runs.lookups import load_steps
 from runlane.registry.runs.reuse import find_newer_run
+from runlane.registry.runs.run_states import load_state, load_steps
 from runlane.registry.scans.imports import get_import
 from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, CancelOutcome, plan_cancellation
+from runlane_sdk._engine.cancellation import plan_cancellation
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
+from runlane_sdk.outcomes import CancelOutcome
 
 
 def is_blocked(run: Run) -> bool:
@@ -316,7 +318,7 @@ async def cancel_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     count = _count_unfinished(run)
     text = f"Cancel “{run.name}” and its {plural(count, 'unfinished job')}? This cannot be undone."
-    plan = plan_cancellation(await load_steps(context.access.conn, run.id))
+    plan = plan_cancellation(await load_state(context.access.conn, run.id))
     if plan.pivot:
         text = f"It is too late to cancel “{run.name}”, because its pivot {plan.pivot} has taken effect."
         text += " To stop it anyway, select an open step and cancel that."

@@ -11,6 +11,7 @@ from runlane.db.tables import job_histories
 from runlane.registry.lifecycle.states import RUNS
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.lookups import lock_run
+from runlane_sdk._engine.run_state import StopRequest
 
 
 async def fail_run(conn: Connection, payload: Mapping[str, Any]) -> None:
@@ -23,5 +24,5 @@ async def fail_run(conn: Connection, payload: Mapping[str, Any]) -> None:
         return
     if (await lock_run(conn, workspace_id, run_id)).status not in RUNS.terminal:
         await cancel_run(
-            conn, workspace_id, run_id, AuditContext(reason="The run timed out."), is_timeout=True
+            conn, workspace_id, run_id, AuditContext(reason="The run timed out."), StopRequest.TIMEOUT
         )

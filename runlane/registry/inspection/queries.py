@@ -57,11 +57,11 @@ from runlane.registry.runs.sent_values import count_unread
 from runlane_sdk._engine.step_graph import (
     TASK_PREFIX,
     WORKFLOW_TOOLSET,
-    CancelOutcome,
     Condition,
     WorkflowTool,
     order_by_needs,
 )
+from runlane_sdk.outcomes import CancelOutcome
 
 MAX_LISTED_TARGETS: Final = 1_000
 MAX_LISTED_TARGET_VALUES: Final = 10

@@ -105,11 +105,10 @@ async def count_live_jobs(conn: Connection, run_id: UUID, step_id: str) -> tuple
     return started, pending
 
 
-async def lock_live_jobs(conn: Connection, run_id: UUID, step_id: str) -> tuple[list[UUID], list[UUID]]:
-    """Lock a step's unfinished jobs. Return those whose children have started, and the others."""
+async def lock_unstarted_jobs(conn: Connection, run_id: UUID, step_id: str) -> list[UUID]:
+    """Lock a step's unfinished jobs, and return those that have no child yet."""
     rows = await conn.fetch(_LOCK_LIVE, run_id, step_id)
-    started = [job_id for job_id, status in rows if status == JobStatus.IN_PROGRESS]
-    return started, [job_id for job_id, status in rows if status == JobStatus.PENDING]
+    return [job_id for job_id, status in rows if status == JobStatus.PENDING]
 
 
 async def mark_unknown_outcome(conn: Connection, job_id: UUID) -> None:

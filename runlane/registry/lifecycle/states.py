@@ -14,7 +14,6 @@ from runlane.core.state_machine import StateMachine
 from runlane.registry.lifecycle.retry_backoff import release_delay, retry_delay
 from runlane_sdk._engine.step_graph import RunVerb as RunVerb  # noqa: PLC0414
 from runlane_sdk._engine.step_graph import StepStatus as StepStatus  # noqa: PLC0414
-from runlane_sdk._engine.step_graph import StepVerb as StepVerb  # noqa: PLC0414
 
 
 class JobStatus(StrEnum):
@@ -60,6 +59,17 @@ JOBS: Final = StateMachine(
         (JobStatus.IN_PROGRESS, JobVerb.RETRY): JobStatus.PENDING,
     },
 )
+
+
+class StepVerb(StrEnum):
+    """An action that changes a step's status."""
+
+    OPEN = "open"
+    COMPLETE = "complete"
+    FAIL = "fail"
+    SKIP = "skip"
+    DECLINE = "decline"  # every job's task raised Skip, or had no element
+    CANCEL = "cancel"
 
 
 STEPS: Final = StateMachine(

@@ -20,11 +20,11 @@ from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepSt
 from runlane_sdk._engine.step_graph import (
     UNSUCCESSFUL,
     WORKFLOW_TOOLS,
-    CancelOutcome,
     Condition,
     WorkflowTool,
     find_upstream,
 )
+from runlane_sdk.outcomes import CancelOutcome
 
 _MAX_NAMES: Final = 5
 _NUMBER: Final = re.compile(r"-?[\d,]+(\.\d+)?")

@@ -44,6 +44,7 @@ from runlane_sdk._engine.definitions.control_options import ChildOptions
 from runlane_sdk._engine.input_types import InputValidation
 from runlane_sdk._engine.linked_runs import PassedInput
 from runlane_sdk._engine.run_keys import digest_input
+from runlane_sdk._engine.run_state import RunState
 from runlane_sdk._engine.step_graph import Step, exceeds_tolerance, is_called_off
 
 MAX_STARTS: Final = 50
@@ -102,15 +103,15 @@ class StepProgress:
 
 
 async def advance_step(
-    conn: Connection, workspace_id: UUID, run_id: UUID, step: Step, steps: list[Step], *, is_paused: bool
+    conn: Connection, workspace_id: UUID, run_id: UUID, step: Step, state: RunState, *, is_paused: bool
 ) -> StepProgress:
-    """Bring a running child step of a locked run up to date. `steps` is the run's graph. Idempotent."""
-    if is_called_off(step, steps):
+    """Bring a running child step of a locked run up to date. Idempotent."""
+    if is_called_off(step, state.steps):
         await _call_off(conn, workspace_id, run_id, step)
-    is_stopping = await cancel.copy_child_outcomes(conn, workspace_id, run_id, step, steps)
+    is_stopping = await cancel.copy_child_outcomes(conn, workspace_id, run_id, step, state.steps)
     started, pending = await child_jobs.count_live_jobs(conn, run_id, step.step_id)
     progress = StepProgress(retry_s=STOP_WAIT_S if is_stopping else None)
-    if pending and not (is_paused or step.is_cancel_pending):
+    if pending and not (is_paused or state.pending_stop):
         parent = await lock_run(conn, workspace_id, run_id)
         progress = await _start_children(conn, parent, step, started, pending) or progress
         started, pending = await child_jobs.count_live_jobs(conn, run_id, step.step_id)
@@ -118,7 +119,7 @@ async def advance_step(
 
 
 async def _call_off(conn: Connection, workspace_id: UUID, run_id: UUID, step: Step) -> None:
-    _, pending = await child_jobs.lock_live_jobs(conn, run_id, step.step_id)
+    pending = await child_jobs.lock_unstarted_jobs(conn, run_id, step.step_id)
     error = linked_runs.describe_call_off(step)
     await end_jobs(conn, [JobEnding(job_id, linked_runs.CALLED_OFF, error) for job_id in pending])
     await cancel.cancel_children(conn, workspace_id, run_id, step.step_id, _CALL_OFF)
@@ -130,7 +131,7 @@ async def _start_children(
     """Start as many children as the step's concurrency allows. Return None if only they are to be awaited."""
     ((config, fail_fast),) = await conn.fetch(_STEP, parent.id, step.step_id)
     if fail_fast and exceeds_tolerance(step, await count_step_jobs(conn, parent.id, step.step_id)):
-        _, waiting = await child_jobs.lock_live_jobs(conn, parent.id, step.step_id)
+        waiting = await child_jobs.lock_unstarted_jobs(conn, parent.id, step.step_id)
         await cancel.cancel_jobs(conn, parent.workspace_id, waiting, _FAIL_FAST)
         return None
     options = ChildOptions.model_validate(config)

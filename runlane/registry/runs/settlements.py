@@ -21,9 +21,10 @@ from runlane.registry.lifecycle.events import job_created_event
 from runlane.registry.lifecycle.guards import unknown_pivot_jobs_sql
 from runlane.registry.lifecycle.states import RUNS
 from runlane.registry.runs.choices import add_supplier
-from runlane.registry.runs.lookups import is_step, load_steps, lock_run, lock_step, read_job
+from runlane.registry.runs.lookups import is_step, lock_run, lock_step, read_job
 from runlane.registry.runs.received_values import encode_value
 from runlane.registry.runs.rerun import CopyOptions, copy_jobs
+from runlane.registry.runs.run_states import load_steps
 from runlane_sdk._engine.step_graph import LooseEnds, find_loose_ends
 
 _MAX_LISTED_JOBS: Final = 5

@@ -145,7 +145,7 @@ async def find_pending_matches(conn: Connection, run_id: UUID, limit: int) -> li
 async def find_late_batches(
     conn: Connection, run_id: UUID, workflow_id: str
 ) -> tuple[list[UUID], list[UUID]]:
-    """Return a workflow's orphaned batches and its slow batches. See `runs.service.RunState`."""
+    """Return a workflow's orphaned batches and its slow batches. See `runs.service.RunBatches`."""
     orphans = await query.fetch_values(conn, _ABANDONED_DISPATCHES, run_id, workflow_id)
     orphans += await query.fetch_values(conn, _EMPTY_DISPATCHES, run_id, workflow_id)
     slow = await list_slow_batches(conn, run_id, workflow_id)

@@ -25,7 +25,7 @@ from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.guards import COMPLETED, LIVE_JOB
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.lifecycle.waits import has_live_jobs
-from runlane.registry.runs.lookups import load_steps
+from runlane.registry.runs.run_states import load_steps
 from runlane.scanning.tools import Category, FanOut
 from runlane_sdk._engine.step_graph import Condition, Step, find_upstream, tolerated_failures
 

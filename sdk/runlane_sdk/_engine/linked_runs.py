@@ -1,12 +1,12 @@
-"""Pure rules for runs that start other runs, which the server and the test runner share.
+"""Pure rules for runs that start other runs, which the server and the test fixture share.
 
 A *child* is the run of one job of its parent's child step. A *chain* is the sequence of runs of a workflow
 that repeats.
 
-Source: `docs/adr/0061-link-runs-as-children-and-chains.md`.
+Source: `docs/concepts/workflows.md`, "Children" and "Chains".
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final
@@ -169,14 +169,9 @@ def count_burst(burst_length: int, *, has_waited: bool) -> int:
     return 1 if has_waited else burst_length + 1
 
 
-def is_runaway(repeat: Mapping[str, Any], burst_length: int, *, has_waited: bool) -> bool:
-    """Return whether a chain must pause before its next run. `repeat` is that section of its definition."""
-    return not has_waited and burst_length >= repeat["burst"]
-
-
-def describe_runaway(repeat: Mapping[str, Any]) -> str:
+def describe_runaway(max_burst: int) -> str:
     return (
-        f"The workflow has repeated {repeat['burst']:,} times without waiting for a signal, an "
+        f"The workflow has repeated {max_burst:,} times without waiting for a signal, an "
         "approval or at least a minute, so it may be in an endless loop. If that is intended, raise "
         "its `burst`."
     )

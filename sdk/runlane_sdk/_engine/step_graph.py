@@ -1,14 +1,13 @@
-"""Pure rules for a run's step graph, which the server and the test runner share.
+"""A run's steps as a graph, and what follows from their statuses alone, such as which undos are owed.
 
-They decide which steps start, are skipped or are withdrawn, what a cancellation spares, which undos are owed,
-and how steps and runs end. A *saga* is a run with an undo step or a pivot.
+A *saga* is a run with an undo step or a pivot.
 
-Source: the decision records 0048, 0054 and 0059 in `docs/adr/`.
+Source: `docs/concepts/workflows.md`.
 """
 
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import lru_cache
 from typing import Final
@@ -26,17 +25,6 @@ class StepStatus(StrEnum):
     CANCELLED = "cancelled"  # it, its run or too many of its jobs were cancelled, or its saga stopped
 
 
-class StepVerb(StrEnum):
-    """An action that changes a step's status."""
-
-    OPEN = "open"
-    COMPLETE = "complete"
-    FAIL = "fail"
-    SKIP = "skip"
-    DECLINE = "decline"  # every job's task raised Skip, or had no element
-    CANCEL = "cancel"
-
-
 class RunVerb(StrEnum):
     """An action that changes a run's status."""
 
@@ -44,17 +32,6 @@ class RunVerb(StrEnum):
     COMPLETE = "complete"
     FAIL = "fail"
     CANCEL = "cancel"
-
-
-class CancelOutcome(StrEnum):
-    """The outcome of a request to cancel a run. Only `CANCELLED` is truthy."""
-
-    CANCELLED = "cancelled"  # the run will not complete
-    PENDING = "pending"  # its started tasks decide between the other two
-    TOO_LATE = "too_late"  # it goes on, or has already ended
-
-    def __bool__(self) -> bool:
-        return self is CancelOutcome.CANCELLED
 
 
 UNSUCCESSFUL: Final = frozenset({StepStatus.FAILED, StepStatus.CANCELLED})
@@ -119,13 +96,11 @@ class Step:
     """
     copied_from: UUID | None = None
     """The earlier run that executed the step, if this run does not repeat it."""
-    is_overdue: bool = False
-    """Whether its run has timed out. Being cancelled then counts as failing."""
     for_each: str | None = None
     has_unknown_outcome: bool = False
     """Whether a job that did not complete may have had its effect. Loaded only in a saga."""
-    has_tolerated_failures: bool = False
-    """Whether it is a task step that has completed, although some of its jobs failed or were cancelled."""
+    has_failed_jobs: bool = False
+    """Whether a job of its task or child has failed or was cancelled. Loaded only with a tolerance."""
     handles_unknown: bool = False
     """Whether it is an undo that may run for a job whose outcome is unknown."""
     is_settled: bool = False
@@ -136,16 +111,14 @@ class Step:
     """Whether it is a point of no return. A child step becomes one when a child passes its own pivot."""
     is_partial: bool = False
     """Whether it is an undo that takes back only its step's leftovers, in a run that completes."""
-    is_cancel_pending: bool = False
-    """Whether its run was asked to stop, and waits for started tasks to decide if that is too late."""
     unless: str | None = None
     """The step whose end calls this one off."""
     duration_s: float | None = field(default=None, compare=False)
     """The time from its start to its end, for display. No rule depends on it."""
 
     @property
-    def has_failed(self) -> bool:
-        return self.status is StepStatus.FAILED or (self.is_overdue and self.status is StepStatus.CANCELLED)
+    def has_tolerated_failures(self) -> bool:
+        return self.has_failed_jobs and self.status is StepStatus.COMPLETED
 
     @property
     def is_open(self) -> bool:
@@ -314,7 +287,8 @@ def _list_protected(steps: Sequence[Step]) -> list[Step]:
     return [step for step in steps if step.undoes in done and not (step.is_resumed or step.is_partial)]
 
 
-def _list_undos_to_hold(steps: Sequence[Step]) -> list[Step]:
+def list_undos_to_hold(steps: Sequence[Step]) -> list[Step]:
+    """Return the undos to cancel instead of starting them, once a run has stopped past a pivot."""
     if can_complete(steps) or not is_past_pivot(steps) or any(s.is_open and not s.undoes for s in steps):
         return []
     return [step for step in _list_protected(steps) if step.status is StepStatus.WAITING]
@@ -327,129 +301,6 @@ def list_incomplete(steps: Sequence[Step]) -> set[str]:
     while added := {step.step_id for step in others if step.for_each in found} - found:
         found |= added
     return found
-
-
-class _Starts:
-    """Decides whether each waiting step starts now or never."""
-
-    def __init__(self, steps: Sequence[Step]) -> None:
-        self._steps = {step.step_id: step for step in steps}
-        self._above = map_upstream(steps, steps)
-        self._can_complete = can_complete(steps)
-        is_cancel_pending = any(step.is_cancel_pending for step in steps)
-        self._is_stopping = is_cancel_pending or (is_saga(steps) and not self._can_complete)
-        self._unapproved: set[str] = set()
-        """The skipped approvals, and the steps below them down to a join that another branch has reached."""
-
-    def decide(self) -> dict[str, bool]:
-        """Omit the steps that have to wait, and those that are to be withdrawn."""
-        starts = {}
-        upstream_first = sorted(self._steps.values(), key=lambda step: len(self._above[step.step_id]))
-        for step in upstream_first:
-            if step.status is StepStatus.WAITING and not step.undoes:
-                if self._is_unreachable(step):
-                    starts[step.step_id] = False
-                    self._steps[step.step_id] = replace(step, status=StepStatus.SKIPPED)
-                elif self._has_upstream_ended(step) and (step.is_clean_up or not self._is_stopping):
-                    starts[step.step_id] = True
-            if self._lacks_approval(self._steps[step.step_id]):
-                self._unapproved.add(step.step_id)
-        return starts | self._decide_undos()
-
-    def _upstream(self, step: Step) -> list[Step]:
-        return [self._steps[each] for each in self._above[step.step_id]]
-
-    def _has_upstream_ended(self, step: Step) -> bool:
-        return not any(each.is_open for each in self._upstream(step))
-
-    def _is_unreachable(self, step: Step) -> bool:
-        if step.unless and is_called_off(step, self._steps.values()):
-            return True
-        upstream = self._upstream(step)
-        if step.condition is Condition.ALWAYS:
-            return False
-        if step.condition is Condition.FAILURE:
-            return self._has_upstream_ended(step) and not any(each.has_failed for each in upstream)
-        if any(each.status in UNSUCCESSFUL for each in upstream):
-            return True
-        if step.condition is Condition.ANY:
-            return not self._has_branch(step) or any(map(self._is_skipped_by_failure, upstream))
-        return not all(map(self._is_passable, step.needs))
-
-    def _is_passable(self, step_id: str) -> bool:
-        return self._steps[step_id].status is not StepStatus.SKIPPED and step_id not in self._unapproved
-
-    def _has_branch(self, join: Step) -> bool:
-        return any(map(self._is_passable, join.needs))
-
-    def _lacks_approval(self, step: Step) -> bool:
-        is_skipped = step.status is StepStatus.SKIPPED
-        if step.is_approval and is_skipped:
-            return True
-        if step.condition is Condition.ANY and not is_skipped and self._has_branch(step):
-            return False
-        return not self._unapproved.isdisjoint(step.needs)
-
-    def _is_skipped_by_failure(self, step: Step) -> bool:
-        """Return whether an approval was skipped by a fan-out that lacked the elements of failed jobs.
-
-        Nobody has decided that these elements need no approval, so this is no branch that was not taken.
-        """
-        if not (step.is_approval and step.status is StepStatus.SKIPPED):
-            return False
-        incomplete = list_incomplete(list(self._steps.values()))
-        return any(s.status is StepStatus.SKIPPED and s.step_id in incomplete for s in self._upstream(step))
-
-    def _decide_undos(self) -> dict[str, bool]:
-        steps = list(self._steps.values())
-        if any(step.is_open for step in steps if not step.undoes):
-            return {}  # Until then, the run may yet fail, and a step may yet use what would be undone.
-        held = _list_undos_to_hold(steps)
-        undos = {step.undoes: step for step in steps if step.undoes and step.is_open and step not in held}
-        if self._can_complete:  # No step has used a leftover, so these need no order.
-            waiting = {key: undo for key, undo in undos.items() if undo.status is StepStatus.WAITING}
-            return {undo.step_id: self._steps[key].has_leftovers for key, undo in waiting.items()}
-        due = {key for key in undos if self._steps[key].has_effect}
-        starts = {}
-        for key, undo in undos.items():
-            must_wait = key in due and any(key in self._above[other] for other in due)
-            if undo.status is StepStatus.WAITING and not must_wait:
-                starts[undo.step_id] = key in due
-        return starts
-
-
-def ready_steps(steps: Sequence[Step]) -> list[Step]:
-    """Return the waiting steps whose `Condition` holds, in the order they were defined.
-
-    The undos among them have `is_partial` set if the run can complete. The caller stores that.
-    """
-    starts = _Starts(steps).decide()
-    ready = [step for step in steps if starts.get(step.step_id)]
-    return [replace(step, is_partial=can_complete(steps)) if step.undoes else step for step in ready]
-
-
-def unreachable_steps(steps: Sequence[Step]) -> list[Step]:
-    """Return the waiting steps whose `Condition` can no longer hold."""
-    starts = _Starts(steps).decide()
-    return [step for step in steps if starts.get(step.step_id) is False]
-
-
-def withdrawn_steps(steps: Sequence[Step]) -> list[Step]:
-    """Return the steps to cancel in a saga that cannot complete. Only their started tasks may finish.
-
-    These are its open ordinary steps, and at the end the undos that a pivot holds back.
-    """
-    if not is_saga(steps) or can_complete(steps):
-        return []
-    ordinary = [step for step in steps if step.is_open and not step.is_clean_up and not step.is_cancelling]
-    return ordinary or _list_undos_to_hold(steps)
-
-
-def spares_tasks(steps: Sequence[Step], step_id: str) -> bool:
-    """Return whether cancelling a step lets its started tasks finish, so that their outcomes are known."""
-    step = next(step for step in steps if step.step_id == step_id)
-    has_undo = any(other.undoes == step_id for other in steps)
-    return bool(step.task) and (has_undo or (is_saga(steps) and not step.is_clean_up))
 
 
 @dataclass(frozen=True, slots=True)
@@ -478,108 +329,6 @@ def find_loose_ends(steps: Sequence[Step]) -> LooseEnds:
     return LooseEnds(owed, held, unknown)
 
 
-@dataclass(frozen=True, slots=True)
-class StartedTasks:
-    """The running steps of a saga, by how far their work has got. Their statuses can lag behind that."""
-
-    some: Collection[str] = ()
-    """The steps with a started task whose outcome is not recorded yet."""
-    all: Collection[str] = ()
-    """The steps that have nothing left to start, or to wait for."""
-
-
-_NONE_STARTED: Final = StartedTasks()
-
-
-@dataclass(frozen=True, slots=True)
-class CancelPlan:
-    """What cancelling a run does to its steps."""
-
-    outcome: CancelOutcome
-    cancelled: list[str]
-    clean_up: list[str]
-    """The clean-up steps that run to their end, in order, provided that nothing more fails."""
-    pivot: str | None = None
-    """The pivot that makes it too late."""
-
-
-def plan_cancellation(steps: Sequence[Step], started: StartedTasks = _NONE_STARTED) -> CancelPlan:
-    """Decide whether a run can still be cancelled, which steps that stops, and which it spares.
-
-    While the outcome is pending, ask again whenever a step has ended.
-    """
-    stopped = [step for step in steps if step.is_open and not step.is_clean_up]
-    finishing: Collection[str] = ()
-    if can_complete(steps):
-        if pivot := next((step for step in steps if step.is_pivot and step.has_results), None):
-            return CancelPlan(CancelOutcome.TOO_LATE, [], [], pivot.step_id)
-        unreachable = unreachable_steps(steps)
-        left = [step for step in stopped if step not in unreachable]
-        if not left and any(step.is_clean_up or step.is_cancel_pending for step in steps):
-            return CancelPlan(CancelOutcome.TOO_LATE, [], _predict_clean_up(steps))
-        if is_saga(steps) and _may_be_too_late(steps, left, started):
-            return CancelPlan(CancelOutcome.PENDING, [], [])
-    elif is_saga(steps):  # It is already stopping, and lets these steps end as they would have.
-        finishing = started.all
-    future = {step.step_id: step for step in steps}
-    for step in stopped:
-        is_finishing = step.step_id in finishing and not step.is_cancelling
-        future[step.step_id] = replace(
-            step,
-            status=StepStatus.COMPLETED if is_finishing else StepStatus.CANCELLED,
-            has_results=step.has_results or step.step_id in started.some,
-        )
-    cancelled = [step.step_id for step in stopped if not step.is_cancelling and step.step_id not in finishing]
-    return CancelPlan(CancelOutcome.CANCELLED, cancelled, _predict_clean_up(list(future.values())))
-
-
-def add_children(
-    steps: Sequence[Step],
-    started: StartedTasks,
-    children: Mapping[str, Sequence[tuple[Sequence[Step], StartedTasks]]],
-) -> tuple[list[Step], StartedTasks]:
-    """Return the arguments of `plan_cancellation` for a parent, given those of its open children by step.
-
-    A child that can still be cancelled counts like a task that has not started. Its pivot is its parent's.
-    """
-    by_id = {step.step_id: step for step in steps}
-    some = set(started.some)
-    whole = set(started.all)
-    for step_id, graphs in children.items():
-        for child_steps, child_started in graphs:
-            plan = plan_cancellation(child_steps, child_started)
-            if plan.outcome is CancelOutcome.CANCELLED or by_id[step_id].is_clean_up:
-                whole.discard(step_id)
-                continue
-            some.add(step_id)
-            if plan.pivot:
-                by_id[step_id] = replace(by_id[step_id], is_pivot=True, has_results=True)
-            elif any(each.is_pivot and each.step_id in child_started.some for each in child_steps):
-                by_id[step_id] = replace(by_id[step_id], is_pivot=True)
-    return list(by_id.values()), StartedTasks([key for key in by_id if key in some], whole)
-
-
-def _may_be_too_late(steps: Sequence[Step], left: Sequence[Step], started: StartedTasks) -> bool:
-    """Return whether started tasks may pass a pivot, or finish the run with an effect that has no undo."""
-    if any(step.is_pivot and step.step_id in started.some for step in left):
-        return True
-    has_undo = {step.undoes for step in steps}
-    # While a cancellation is pending, the step without an undo may already have ended.
-    is_final = any(s.is_cancel_pending or (s.runs_code and s.step_id not in has_undo) for s in left)
-    return is_final and all(step.step_id in started.all for step in left)
-
-
-def _predict_clean_up(steps: Sequence[Step]) -> list[str]:
-    future = {step.step_id: step for step in steps}
-    clean_up: list[str] = []
-    while due := [s for s in future.values() if s.status is StepStatus.RUNNING] or ready_steps(
-        list(future.values())
-    ):
-        clean_up += (step.step_id for step in due)
-        future |= {step.step_id: replace(step, status=StepStatus.COMPLETED, has_results=True) for step in due}
-    return clean_up
-
-
 def tolerated_failures(tolerance: str | None, total: int) -> int:
     """Return how many of `total` jobs may fail. Percentages round down: "10%" of 19 jobs is one."""
     if not tolerance:
@@ -589,8 +338,8 @@ def tolerated_failures(tolerance: str | None, total: int) -> int:
     return int(tolerance)
 
 
-def decide_step_end(step: Step, counts: StepCounts) -> StepVerb | None:
-    """Decide whether a running step completes, fails or is cancelled. Return None if it is not over yet.
+def decide_step_end(step: Step, counts: StepCounts) -> StepStatus | None:
+    """Return the status with which a running step ends, or None if it is not over yet.
 
     A step is over when all its jobs have been created and have ended. A step without jobs completes. If all
     its jobs were cancelled, the step is cancelled too, so that the steps that depend on it do not start.
@@ -602,14 +351,14 @@ def decide_step_end(step: Step, counts: StepCounts) -> StepVerb | None:
     if step.status is not StepStatus.RUNNING or not step.is_admitted or counts.live:
         return None
     if counts.is_intolerable:
-        return StepVerb.FAIL
+        return StepStatus.FAILED
     if step.is_cancelling or (counts.cancelled and counts.cancelled == counts.total):
-        return StepVerb.CANCEL
+        return StepStatus.CANCELLED
     if counts.declined and counts.declined == counts.total and step.condition is not Condition.UNDO:
-        return StepVerb.DECLINE
+        return StepStatus.SKIPPED
     if exceeds_tolerance(step, counts):
-        return StepVerb.CANCEL if counts.cancelled and not counts.failed else StepVerb.FAIL
-    return StepVerb.COMPLETE
+        return StepStatus.CANCELLED if counts.cancelled and not counts.failed else StepStatus.FAILED
+    return StepStatus.COMPLETED
 
 
 def exceeds_tolerance(step: Step, counts: StepCounts) -> bool:
@@ -619,16 +368,3 @@ def exceeds_tolerance(step: Step, counts: StepCounts) -> bool:
         return False
     cancelled = 0 if step.is_scan else counts.cancelled
     return counts.failed + cancelled > tolerated_failures(tolerance, counts.total)
-
-
-def decide_run_end(steps: Sequence[Step]) -> RunVerb | None:
-    """Decide whether a run completes, fails or is cancelled. Return None if any step is unfinished."""
-    if any(step.is_open for step in steps):
-        return None
-    steps = [step for step in steps if not step.is_partial]
-    loose = find_loose_ends(steps)
-    if any(step.has_failed for step in steps) or loose.owed_undos:
-        return RunVerb.FAIL
-    if can_complete(steps):
-        return RunVerb.COMPLETE
-    return RunVerb.FAIL if loose.unknown_pivots else RunVerb.CANCEL

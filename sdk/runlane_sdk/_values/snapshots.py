@@ -27,6 +27,7 @@ from pydantic import BaseModel
 from pydantic_core import TzInfo
 
 from runlane_sdk._values.codec import Codec
+from runlane_sdk.outcomes import CancelOutcome
 
 MAX_SNAPSHOT_BYTES: Final = 2 * 1024 * 1024
 JSON_SCALARS: Final = (str, int, float, bool, NoneType)
@@ -36,6 +37,8 @@ FindModule = Callable[[str], object]
 
 _TAG: Final = "$"
 SNAPSHOT_KEY: Final = "__runlane_snapshot__"
+_STORED_NAMES: Final[dict[type, str]] = {CancelOutcome: "runlane_sdk.step_graph:CancelOutcome"}
+"""The SDK's classes that have moved. Snapshots keep their old names, which earlier versions can read."""
 _SEQUENCES: Final = {each.__name__: each for each in (tuple, set, frozenset)}
 _MAPPINGS: Final = {each.__name__: each for each in (dict, OrderedDict, Counter)}
 _FACTORIES: Final = {
@@ -177,7 +180,7 @@ def _list_field_names(cls: type) -> set[str]:
 
 
 def _name(cls: type) -> str:
-    return f"{cls.__module__}:{cls.__qualname__}"
+    return _STORED_NAMES.get(cls) or f"{cls.__module__}:{cls.__qualname__}"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -331,6 +334,7 @@ class _Reader:
         module, _, path = name.partition(":")
         candidates = (
             [each for each in self.classes if _name(each) == name]
+            or [each for each in _STORED_NAMES if _name(each) == name]
             or self._find_in_module(module, path)
             or [each for each in self.classes if each.__qualname__ == path]
             or [each for each in self.classes if fields and _list_field_names(each) == set(fields)]

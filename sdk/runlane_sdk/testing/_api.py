@@ -88,10 +88,8 @@ class InlineApi:
             return
         is_timeout = bool(run.expires_at and run.expires_at <= self._queue.now)
         stop_reason = linked_runs.CHAIN_TIMED_OUT if is_timeout else chain.cancel_reason
-        if stop_reason is None and linked_runs.is_runaway(
-            dict(repeat), chain.burst_length, has_waited=run.has_waited
-        ):
-            detail = f"A server would pause {run.name!r} here. {linked_runs.describe_runaway(dict(repeat))}"
+        if stop_reason is None and not run.has_waited and chain.burst_length >= repeat.burst:
+            detail = f"A server would pause {run.name!r} here. {linked_runs.describe_runaway(repeat.burst)}"
             raise PermanentError(detail, code="run.runaway")
         chain.burst_length = linked_runs.count_burst(chain.burst_length, has_waited=run.has_waited)
         successor = self._add_run(run.definition, run.definition.prepare_start(given.values)[0], run.key)

@@ -19,6 +19,7 @@ from uuid import UUID, uuid4
 
 from runlane_sdk._engine import linked_runs, step_graph
 from runlane_sdk._engine.arguments import INPUT, RunArguments, get_input_key, split_results
+from runlane_sdk._engine.cancellation import CancelAction, list_unwanted, plan_cancellation
 from runlane_sdk._engine.definitions.control_options import (
     CONTROL_OPTIONS,
     DEFAULT_TIMEOUT,
@@ -30,16 +31,9 @@ from runlane_sdk._engine.definitions.model import Definition, StepDefinition
 from runlane_sdk._engine.definitions.task_fit import STEPS_DO_NOT_MATCH, list_argument_errors
 from runlane_sdk._engine.input_types import InputValidation
 from runlane_sdk._engine.linked_runs import ChildOutcome, PassedInput
-from runlane_sdk._engine.step_graph import (
-    INVENTORY_SUBJECTS,
-    CancelOutcome,
-    RunVerb,
-    StartedTasks,
-    StepCounts,
-    StepStatus,
-    StepVerb,
-    WorkflowTool,
-)
+from runlane_sdk._engine.run_state import ChainState, LiveJobs, RunState, decide_run_end
+from runlane_sdk._engine.start_conditions import ready_steps, unreachable_steps
+from runlane_sdk._engine.step_graph import INVENTORY_SUBJECTS, RunVerb, StepCounts, StepStatus, WorkflowTool
 from runlane_sdk._transport.protocol import WRONG_ARGUMENTS, AttemptRequest, build_failure
 from runlane_sdk._values.durations import parse_duration, parse_end_time
 from runlane_sdk._values.json_schemas import list_schema_errors
@@ -50,6 +44,7 @@ from runlane_sdk._values.values import dump_plain
 from runlane_sdk.effects import ArgsT, Function, ResultT
 from runlane_sdk.errors import ApiError, InvalidInput, PermanentError
 from runlane_sdk.handlers import WorkHandler
+from runlane_sdk.outcomes import CancelOutcome
 from runlane_sdk.steps import (
     GET_JOB_RESULT,
     GET_JOB_RESULTS,
@@ -67,12 +62,6 @@ from runlane_sdk.workflows import DECLARED, Workflow
 
 DEFAULT_MAX_ATTEMPTS: Final = 3
 _RUNNING: Final = "in_progress"
-_STEP_ENDS: Final = {
-    StepVerb.COMPLETE: StepStatus.COMPLETED,
-    StepVerb.FAIL: StepStatus.FAILED,
-    StepVerb.DECLINE: StepStatus.SKIPPED,
-    StepVerb.CANCEL: StepStatus.CANCELLED,
-}
 _RUN_ENDS: Final = {RunVerb.COMPLETE: "completed", RunVerb.FAIL: "failed", RunVerb.CANCEL: "cancelled"}
 _TIMEOUT_REASONS: Final = {
     WorkflowTool.APPROVAL: "not_approved",
@@ -250,7 +239,7 @@ class InlineRun:
 
     @property
     def status(self) -> str:
-        verb = step_graph.decide_run_end(self._graph)
+        verb = decide_run_end(RunState(self._graph, has_timed_out=bool(self._timeout)))
         return _RUN_ENDS[verb] if verb else "running"
 
     @property
@@ -313,25 +302,29 @@ class InlineRun:
     def cancel(self, reason: str | None, *, is_timeout: bool = False) -> CancelOutcome:
         if self.status in ("completed", "failed"):
             raise _conflict(f"Run '{self.id}' has already ended ({self.status}).", "run.closed")
-        plan = step_graph.plan_cancellation(*self._describe_progress())
-        if plan.outcome is not CancelOutcome.CANCELLED:
+        if (plan := plan_cancellation(replace(self._state, chain=None))).action is CancelAction.REFUSE:
             return self._stop_chain(reason, is_timeout=is_timeout)
-        for step_id in plan.cancelled:
-            self._cancel_step(step_id)
+        for step in self._graph:
+            if step.is_open and not (step.is_clean_up or step.is_cancelling):
+                self._cancel_step(step.step_id)
         if reason:
             self._causes.append(reason)
         return plan.outcome
 
-    def _describe_progress(self) -> tuple[list[step_graph.Step], StartedTasks]:
-        children = {
-            step.step_id: [
-                ([], StartedTasks()) if child._may_repeat else child._describe_progress()
-                for child in self._list_open_children(step.step_id)
-            ]
-            for step in self._graph
-            if step.is_child
-        }
-        return step_graph.add_children(self._graph, StartedTasks(), children)
+    @property
+    def _state(self) -> RunState:
+        repeat = self.definition.repeat
+        return RunState(
+            self._graph,
+            has_timed_out=bool(self._timeout),
+            chain=repeat and ChainState(repeat.step, self.read_next_input() is not None),
+            live_jobs={step.step_id: LiveJobs(unstarted=1) for step in self._graph},
+            children={
+                step.step_id: [child._state for child in self._list_open_children(step.step_id)]
+                for step in self._graph
+                if step.is_child
+            },
+        )
 
     def _stop_chain(self, reason: str | None, *, is_timeout: bool) -> CancelOutcome:
         """Keep a run that it is too late to cancel from repeating, or else raise `run.finishing`."""
@@ -357,8 +350,6 @@ class InlineRun:
         if not step_id:
             self.cancel(_TIMED_OUT, is_timeout=True)
             self._timeout = _TIMED_OUT
-            for step in self._graph:
-                self._set(step.step_id, is_overdue=True)
             return
         step = self._get_step(step_id)
         if step.is_child:
@@ -659,12 +650,12 @@ class InlineRun:
 
     def _change_steps(self) -> bool:
         before = self._graph
-        for step in step_graph.unreachable_steps(self._graph):
+        for step in unreachable_steps(RunState(self._graph, has_timed_out=bool(self._timeout))):
             self._set(step.step_id, status=StepStatus.SKIPPED)
-        for step in step_graph.withdrawn_steps(self._graph):
+        for step in list_unwanted(self._graph):
             if not (step.task and step.status is StepStatus.RUNNING):
                 self._cancel_step(step.step_id)
-        for step in step_graph.ready_steps(self._graph):
+        for step in ready_steps(RunState(self._graph, has_timed_out=bool(self._timeout))):
             if not self._jobs[step.step_id]:  # A value that came early already has its job.
                 self._jobs[step.step_id] = (
                     self._list_undo_jobs(step) if step.undoes else self._list_jobs(step)
@@ -741,16 +732,16 @@ class InlineRun:
         """End a step if its jobs have ended."""
         jobs = self._jobs[step_id]
         counts = _count_jobs(jobs)
-        if not (verb := step_graph.decide_step_end(self._steps[step_id], counts)):
+        if not (status := step_graph.decide_step_end(self._steps[step_id], counts)):
             return
         self._set(
             step_id,
-            status=_STEP_ENDS[verb],
+            status=status,
             has_results=any(job.status == "completed" and job.may_have_effect for job in jobs),
             has_unknown_outcome=any(job.may_have_effect and job.status != "completed" for job in jobs),
-            has_tolerated_failures=verb is StepVerb.COMPLETE and counts.failed > 0,
+            has_failed_jobs=counts.failed > 0,
         )
-        if verb is StepVerb.FAIL and not self._steps[step_id].is_partial:
+        if status is StepStatus.FAILED and not self._steps[step_id].is_partial:
             failed = next(job for job in jobs if job.status == "failed")
             self._causes.append(f"Step {step_id} failed: {failed.error}")
             self.exception = self.exception or failed.exception

@@ -94,7 +94,9 @@ async def test_repeated_chunk_adds_no_jobs(pool: Pool, batch: SingleBatch) -> No
 async def test_ended_run_or_step_keeps_its_status(pool: Pool, batch: SingleBatch) -> None:
     async with supposing(pool, f"{END_JOBS}; {CLOSE_STEP}") as conn, unchanged(conn, *TABLES):
         await admission.open_step(conn, batch.run_id, "only")
-        await service.skip_steps(conn, batch.run_id, ["only"])
+        events = outbox.Buffer()
+        await service.skip_steps(conn, batch.run_id, ["only"], events)
+        await events.flush(conn)
         await close_step(conn, batch.run_id, "only")
         await cancel_open_steps(conn, batch.run_id)
     async with supposing(pool, f"{END_JOBS}; {CLOSE_RUN}") as conn, unchanged(conn, *TABLES):

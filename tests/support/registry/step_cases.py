@@ -14,7 +14,8 @@ from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.lifecycle.states import RUNS, STEPS, RunStatus, StepStatus
-from runlane_sdk._engine.step_graph import CancelOutcome, Condition
+from runlane_sdk._engine.step_graph import Condition
+from runlane_sdk.outcomes import CancelOutcome
 
 Outcome = Literal["complete", "skip", "fail", "crash"]
 """`fail` is `PermanentError` or a refusal. `crash` is a lost or timed-out attempt, or an expired approval."""

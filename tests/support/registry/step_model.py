@@ -5,6 +5,7 @@ sample of the cases can be compared with the real system, where they are tested.
 """
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 from uuid import UUID
@@ -13,9 +14,19 @@ from runlane.core.errors import Conflict, Forbidden
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.definitions.permission import check_cancel_permission
 from runlane.registry.lifecycle.rerun_plans import RerunPlan, plan_rerun
-from runlane.registry.lifecycle.states import RUNS, STEPS, RunStatus, StepStatus
+from runlane.registry.lifecycle.states import RUNS, RunStatus, StepStatus
 from runlane_sdk._engine import step_graph
-from runlane_sdk._engine.step_graph import CancelOutcome, StartedTasks, Step, StepCounts
+from runlane_sdk._engine.advancement import plan_advance
+from runlane_sdk._engine.cancellation import (
+    CancelAction,
+    CancelPlan,
+    StepStop,
+    plan_cancellation,
+    plan_step_cancellation,
+)
+from runlane_sdk._engine.run_state import LiveJobs, RunState, StopRequest, decide_run_end
+from runlane_sdk._engine.step_graph import Step, StepCounts
+from runlane_sdk.outcomes import CancelOutcome
 from tests.support.registry.step_cases import ELEMENTS, Ending, Job, Outcome, Rerun, State
 
 
@@ -49,7 +60,8 @@ class ModelEngine:
         """The jobs with an unknown outcome, and the execution of their step that last tried them."""
         self._undone_values: set[tuple[str, int | None]] = set()
         self._cancellation: str | None = None
-        self._is_timeout = False
+        self._pending: StopRequest | None = None
+        self._has_timed_out = False
         self._reuse = False
         self._has_newer = False
         self._has_expired = False
@@ -61,9 +73,13 @@ class ModelEngine:
     def _set(self, step_id: str, **changes: Any) -> None:
         self._steps[step_id] = replace(self._steps[step_id], **changes)
 
-    def _set_all(self, **changes: Any) -> None:
-        for step_id in self._steps:
-            self._set(step_id, **changes)
+    @property
+    def _state(self) -> RunState:
+        live = {}
+        for step in self._graph:
+            count = len(self._jobs[step.step_id].find("running"))
+            live[step.step_id] = LiveJobs(started=count) if step.task else LiveJobs(unstarted=count)
+        return RunState(self._graph, {}, self._pending, self._has_timed_out, live_jobs=live)
 
     async def start(self, jobs: dict[str, Any], *, reuse: bool = False) -> None:
         self._document = jobs
@@ -84,7 +100,7 @@ class ModelEngine:
     async def settle(self) -> State:
         while self._advance():
             pass
-        verb = step_graph.decide_run_end(self._graph)
+        verb = decide_run_end(self._state)
         loose = step_graph.find_loose_ends(self._graph if verb else [])
         return State(
             RUNS.target_status(verb) if verb else RunStatus.RUNNING,
@@ -105,30 +121,15 @@ class ModelEngine:
         return f"{self._jobs[step_id].key_seed}/{step_id}/{element}" if step.task else ""
 
     def _advance(self) -> bool:
-        """Make one kind of change, in the order of `advance_run`."""
-        before = self._graph
-        for change in (self._skip, self._decide_cancellation, self._withdraw, self._start):
-            change()
-            if self._graph != before:
-                return True
-        return False
-
-    def _skip(self) -> None:
-        for step in step_graph.unreachable_steps(self._graph):
-            self._set(step.step_id, status=StepStatus.SKIPPED)
-
-    def _decide_cancellation(self) -> None:
-        if self._cancellation == "pending":
-            self._cancel(is_timeout=self._is_timeout)
-
-    def _withdraw(self) -> None:
-        for step in step_graph.withdrawn_steps(self._graph):
-            if not (step.task and step.status is StepStatus.RUNNING):
-                self._cancel_step(step.step_id)
-
-    def _start(self) -> None:
-        for step in step_graph.ready_steps(self._graph):
+        plan = plan_advance(self._state)
+        for step in plan.skipped:
+            self._set(step.step_id, status=step.status)
+        if plan.cancellation and self._pending:
+            self._apply(plan.cancellation, self._pending)
+        self._stop(plan.withdrawn)
+        for step in plan.started:
             self._open(step)
+        return bool(plan.started) or not plan.is_last
 
     def _open(self, step: Step) -> None:
         jobs = self._jobs[step.step_id]
@@ -152,14 +153,13 @@ class ModelEngine:
         found = Counter((jobs.kept | jobs.own).values())
         failed = found["fail"] + found["crash"]
         counts = StepCounts(found.total(), found["running"], failed, found["cancelled"], found["skip"])
-        if verb := step_graph.decide_step_end(step, counts):
-            self._set(step_id, status=STEPS.target_status(verb))
-        has_completed = self._steps[step_id].status is StepStatus.COMPLETED
+        if status := step_graph.decide_step_end(step, counts):
+            self._set(step_id, status=status)
         self._set(
             step_id,
             has_results=bool(jobs.find("complete")),
             has_unknown_outcome=bool(step.task and jobs.find("crash", "cancelled")),
-            has_tolerated_failures=has_completed and bool(failed + counts.cancelled),
+            has_failed_jobs=bool(failed + counts.cancelled),
         )
         if step.is_pivot:
             self._load_effects(step_id)
@@ -192,31 +192,32 @@ class ModelEngine:
         return None
 
     async def cancel(self, late: Ending | None, *, is_writer: bool) -> tuple[CancelOutcome, list[str]]:
-        plan = self._cancel(is_timeout=False)
+        plan = self._cancel(StopRequest.CANCEL)
         if late:
             self._end(*late)
-        return plan.outcome, plan.clean_up if plan.outcome else []
+        return plan.outcome, list(plan.clean_up) if plan.outcome else []
 
     async def time_out(self, late: Ending | None) -> None:
-        self._cancel(is_timeout=True)
+        self._cancel(StopRequest.TIMEOUT)
         if late:
             self._end(*late)
 
-    def _cancel(self, *, is_timeout: bool) -> step_graph.CancelPlan:
-        started = [s.step_id for s in self._graph if s.task and s.status is StepStatus.RUNNING]
-        plan = step_graph.plan_cancellation(self._graph, StartedTasks(started, started))
-        if plan.outcome is CancelOutcome.PENDING:
-            if self._cancellation != "pending":
-                self._is_timeout = is_timeout
-            self._cancellation = "pending"
-        elif self._cancellation == "pending":
-            self._cancellation = None if plan.outcome else "too_late"
-        self._set_all(is_cancel_pending=self._cancellation == "pending")
-        if is_timeout and plan.cancelled:
-            self._set_all(is_overdue=True)
-        for step_id in plan.cancelled:
-            self._cancel_step(step_id)
+    def _cancel(self, request: StopRequest) -> CancelPlan:
+        plan = plan_cancellation(self._state, request)
+        self._apply(plan, request)
         return plan
+
+    def _apply(self, plan: CancelPlan, request: StopRequest) -> None:
+        if plan.action is CancelAction.DEFER:
+            self._pending = self._pending or request
+            self._cancellation = "pending"
+        elif self._pending:
+            self._pending = None
+            self._cancellation = "too_late" if plan.action is CancelAction.REFUSE else None
+        self._has_timed_out |= plan.times_out
+        self._stop(plan.stops)
+        if plan.action is CancelAction.END_RUN:
+            self._stop([StepStop(step.step_id) for step in self._graph if step.is_open])
 
     async def cancel_part(self, part: str | Job, *, is_writer: bool) -> bool:
         step = self._steps[part if isinstance(part, str) else part.step_id]
@@ -225,19 +226,19 @@ class ModelEngine:
         except Forbidden:
             return False
         if isinstance(part, str):
-            self._cancel_step(part)
+            self._stop(plan_step_cancellation(self._state, [part]))
         else:
             self._end(part, "cancelled")
         return True
 
-    def _cancel_step(self, step_id: str) -> None:
-        running = self._jobs[step_id].find("running")
-        if running and step_graph.spares_tasks(self._graph, step_id):
-            self._set(step_id, is_cancelling=True)
-            return
-        self._set(step_id, status=StepStatus.CANCELLED)
-        for element in running:
-            self._end(Job(step_id, element), "cancelled")
+    def _stop(self, stops: Sequence[StepStop]) -> None:
+        for stop in stops:
+            if stop.awaits_started:
+                self._set(stop.step_id, is_cancelling=True)
+                continue
+            self._set(stop.step_id, status=StepStatus.CANCELLED)
+            for element in self._jobs[stop.step_id].find("running"):
+                self._end(Job(stop.step_id, element), "cancelled")
 
     async def settle_undo(self, step_id: str) -> None:
         self._set(step_id, is_settled=True)
@@ -273,13 +274,14 @@ class ModelEngine:
         self._runs += 1
         self._forced = plan.forced
         self._cancellation = None
+        self._has_timed_out = False
         undone = step_graph.list_undone(self._graph)
         for key in undone | step_graph.list_undone(self._graph, partly=True):
             self._undone_values.add((key, self._jobs[key].value))
         for key, step in self._steps.items():
             if key not in plan.repeated:
                 source = step.copied_from or UUID(int=self._runs)
-                self._set(key, is_cancelling=False, is_overdue=False, copied_from=source)
+                self._set(key, is_cancelling=False, copied_from=source)
                 continue
             last = self._jobs[key]
             jobs = self._jobs[key] = _Jobs(self._runs if key in plan.renewed else last.key_seed)

@@ -88,12 +88,14 @@ def test_locked_versions_are_in_the_declared_ranges() -> None:
 def test_sdk_modules_do_not_import_each_other_in_a_circle() -> None:
     """Imports in functions and under `TYPE_CHECKING` count too."""
     folder = ROOT / "sdk"
-    paths = [path for path in folder.glob("runlane_sdk/**/*.py") if path.stem != "__init__"]
+    paths = [
+        path for path in folder.glob("runlane_sdk/**/*.py") if path != folder / "runlane_sdk/__init__.py"
+    ]
     graph = {}
     for path in paths:
         names = set(find_imports(path.parent, path.name))
-        module = ".".join(path.relative_to(folder).with_suffix("").parts)
-        graph[module] = names | {name.rpartition(".")[0] for name in names}
+        module = ".".join(path.relative_to(folder).with_suffix("").parts).removesuffix(".__init__")
+        graph[module] = (names | {name.rpartition(".")[0] for name in names}) - {module}
 
     order = list(TopologicalSorter(graph).static_order())  # Raises `CycleError`.
 

@@ -9,7 +9,7 @@ import pytest
 from pydantic import BaseModel, field_validator
 
 from runlane_sdk import ApiError, Failure, InvalidInput, PermanentError, RunFailed, Workflow
-from runlane_sdk._engine.step_graph import CancelOutcome
+from runlane_sdk.outcomes import CancelOutcome
 from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
 
 

@@ -12,6 +12,7 @@ from runlane.registry.automation import timeouts
 from runlane.registry.releases.registrations import Registrar
 from runlane.registry.runs import cancel, children
 from runlane.work.model import ClaimedItem
+from runlane_sdk._engine.run_state import StopRequest
 from runlane_sdk._transport.protocol import WorkflowSpec
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.manual_runs import Flow, expire_runs
@@ -167,7 +168,7 @@ async def test_forced_cancellation_leaves_no_child_open(flow: Flow) -> None:
     await flow.advance()
 
     async with flow.runs.api.pool.acquire() as conn, conn.transaction():
-        await cancel.cancel_run(conn, flow.runs.caller.workspace_id, UUID(flow.id), force=True)
+        await cancel.cancel_run(conn, flow.runs.caller.workspace_id, UUID(flow.id), request=StopRequest.FORCE)
 
     (child,) = await _children(flow)
     assert (child["status"], child["owed_undos"]) == ("cancelled", ["refund"])

@@ -15,7 +15,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.registry.fleet.presence import disconnect_if_gone
 from runlane.registry.fleet.routing import recover_jobs
 from runlane.registry.fleet.service import revoke_worker
-from runlane.registry.runs.service import RunState, resync_run
+from runlane.registry.runs.service import RunBatches, resync_run
 from tests.support.registry.dispatched_run import dispatched_run
 from tests.support.scanner.scan_host import FakeScanWorker, enroll
 from tests.support.waiting import until
@@ -45,7 +45,7 @@ class NudgeHarness:
     dispatch_id: UUID
     host: FakeScanWorker
 
-    async def resync(self) -> RunState:
+    async def resync(self) -> RunBatches:
         """Reload the run as its workflow does after a nudge."""
         async with self.pool.acquire() as conn, conn.transaction():
             return await resync_run(conn, self.run_id, self.workflow_id)
@@ -55,7 +55,9 @@ class NudgeHarness:
         await conn.execute(MARK_OFFLINE, self.host.worker_id)
         return await recover_jobs(conn, [self.host.worker_id])
 
-    async def begin(self, work: Coroutine[object, object, RunState | int]) -> "asyncio.Task[RunState | int]":
+    async def begin(
+        self, work: Coroutine[object, object, RunBatches | int]
+    ) -> "asyncio.Task[RunBatches | int]":
         """Start a task and wait until it finishes or blocks on a lock."""
         task = asyncio.create_task(work)
 
@@ -90,7 +92,7 @@ async def test_resync_waits_for_a_change_whose_nudge_was_coalesced(harness: Nudg
         resyncing = await harness.begin(harness.resync())
     read = await resyncing
 
-    assert isinstance(read, RunState)
+    assert isinstance(read, RunBatches)
     assert read.orphans == [harness.dispatch_id]
     assert await harness.pool.fetchval(OPEN_NUDGES) == 0
 

@@ -11,8 +11,8 @@ from runlane.core.outcomes import Outcome
 from runlane.db.connection import Pool
 from runlane.inventory.lists.queries import InventoryFilter
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.runs.lookups import load_steps
-from runlane.registry.runs.service import RunState, resync_run
+from runlane.registry.runs.run_states import load_steps
+from runlane.registry.runs.service import RunBatches, resync_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.finalization import BatchEnding
 from runlane.registry.scan_jobs.scope import ScanOptions
@@ -39,7 +39,7 @@ CHAIN = {
 }
 
 
-async def start(pool: Pool, workspace_id: UUID, steps: object) -> RunState:
+async def start(pool: Pool, workspace_id: UUID, steps: object) -> RunBatches:
     definition = parse_definition({"name": "test", "jobs": steps})
     async with pool.acquire() as conn, conn.transaction():
         target_id = await insert_target(conn, workspace_id, "domain", "a.test")
@@ -48,12 +48,12 @@ async def start(pool: Pool, workspace_id: UUID, steps: object) -> RunState:
         return await resync_run(conn, started.run_id, run_workflow_id(started.run_id))
 
 
-async def read_report(pool: Pool, run: RunState) -> Report:
+async def read_report(pool: Pool, run: RunBatches) -> Report:
     async with pool.acquire() as conn:
         return await build_report(conn, run.workspace_id, InventoryFilter(run_id=run.run_id))
 
 
-async def close(pool: Pool, run: RunState) -> str:
+async def close(pool: Pool, run: RunBatches) -> str:
     async with pool.acquire() as conn, conn.transaction():
         return await close_step(conn, run.run_id, "only")
 

@@ -17,13 +17,15 @@ from runlane.db.connection import Connection
 from runlane.registry.automation.timeouts import fail_run
 from runlane.registry.lifecycle.states import RunStatus, StepStatus
 from runlane.registry.runs.cancel import cancel_run
-from runlane.registry.runs.lookups import load_steps, lock_run
+from runlane.registry.runs.lookups import lock_run
+from runlane.registry.runs.run_states import load_state
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
 from runlane.work.model import ClaimRef
 from runlane.work.states import SKIPPED
 from runlane_sdk import CancelOutcome, Client, PermanentError, RunHandle, Skip, current_step, task
-from runlane_sdk._engine import step_graph
+from runlane_sdk._engine.cancellation import list_unwanted
+from runlane_sdk._engine.start_conditions import ready_steps, unreachable_steps
 from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.manual_runs import Flow, expire_runs
@@ -117,15 +119,15 @@ class RealEngine:
             async with conn.transaction():
                 self._claimed |= {item.ref.id: item.ref for item in await claim_items(conn, CLAIM)}
             async with conn.transaction(isolation="repeatable_read"):
-                steps = await load_steps(conn, UUID(self._run_id))
-                if step_graph.decide_run_end(steps):
+                run = await load_state(conn, UUID(self._run_id))
+                if not run.has_open_steps:
                     closed = "SELECT closed_at FROM job_histories WHERE id = $1"
                     return bool(await conn.fetchval(closed, self._run_id))
-                withdrawn = step_graph.withdrawn_steps(steps)
+                unwanted = list_unwanted(run.steps)
                 return not (
-                    step_graph.ready_steps(steps)
-                    or step_graph.unreachable_steps(steps)
-                    or not all(step.task and step.status is StepStatus.RUNNING for step in withdrawn)
+                    ready_steps(run)
+                    or unreachable_steps(run)
+                    or not all(step.task and step.status is StepStatus.RUNNING for step in unwanted)
                     or await conn.fetchval(_UNSTARTED, self._run_id)
                 )
 

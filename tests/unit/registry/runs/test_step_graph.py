@@ -9,18 +9,17 @@ import pytest
 from runlane.core.errors import Conflict
 from runlane.registry.lifecycle.batch_sizes import BatchLimits, batch_size, min_batch_size, start_to_close
 from runlane.registry.lifecycle.rerun_plans import plan_job_rerun, plan_rerun, update_undos
-from runlane.registry.lifecycle.states import RunVerb, StepStatus, StepVerb
+from runlane.registry.lifecycle.states import RunVerb, StepStatus
+from runlane_sdk._engine.cancellation import plan_cancellation
+from runlane_sdk._engine.run_state import RunState, decide_run_end
+from runlane_sdk._engine.start_conditions import ready_steps, unreachable_steps
 from runlane_sdk._engine.step_graph import (
     Condition,
     Step,
     StepCounts,
-    decide_run_end,
     decide_step_end,
     exceeds_tolerance,
-    plan_cancellation,
-    ready_steps,
     tolerated_failures,
-    unreachable_steps,
 )
 
 W, R, C, F, S = (
@@ -44,14 +43,14 @@ def chain(*statuses: StepStatus) -> list[Step]:
 def test_step_is_ready_when_all_dependencies_completed() -> None:
     steps = [*chain(C, W, W), Step("x", "noop", W, ("a", "b"))]
 
-    assert [step.step_id for step in ready_steps(steps)] == ["b"]
+    assert [step.step_id for step in ready_steps(RunState(steps))] == ["b"]
 
 
 def test_failed_step_makes_only_its_dependents_unreachable() -> None:
     steps = [*chain(F, W, W), Step("beside", "noop", W)]
 
-    assert [step.step_id for step in unreachable_steps(steps)] == ["b", "c"]
-    assert [step.step_id for step in ready_steps(steps)] == ["beside"]
+    assert [step.step_id for step in unreachable_steps(RunState(steps))] == ["b", "c"]
+    assert [step.step_id for step in ready_steps(RunState(steps))] == ["beside"]
 
 
 @pytest.mark.parametrize(
@@ -70,8 +69,8 @@ def test_clean_up_steps_wait_for_all_steps_above_them(
     clean_up = [Step(each, "task", W, ("b",), condition=Condition(each)) for each in ("failure", "always")]
     steps = [*chain(*statuses), *clean_up, Step("next", "noop", W, ("always",))]
 
-    assert [step.step_id for step in ready_steps(steps)] == ready
-    assert [step.step_id for step in unreachable_steps(steps)] == skipped
+    assert [step.step_id for step in ready_steps(RunState(steps))] == ready
+    assert [step.step_id for step in unreachable_steps(RunState(steps))] == skipped
 
 
 def undo(step_id: str, status: StepStatus) -> Step:
@@ -100,8 +99,8 @@ def test_skipped_approval_stops_the_steps_behind_a_clean_up_step() -> None:
     gate, join, pay = chain(S, C, W)
     join = replace(join, condition=Condition.ALWAYS)
 
-    assert unreachable_steps([replace(gate, tool_id="approval"), join, pay]) == [pay]
-    assert ready_steps([gate, join, pay]) == [pay]
+    assert unreachable_steps(RunState([replace(gate, tool_id="approval"), join, pay])) == [pay]
+    assert ready_steps(RunState([gate, join, pay])) == [pay]
 
 
 def test_rerun_repeats_an_undone_branch_only_if_it_can_complete() -> None:
@@ -120,14 +119,14 @@ def test_rerun_repeats_an_undone_branch_only_if_it_can_complete() -> None:
 def test_run_with_an_undone_step_finishes_undoing_and_does_not_complete() -> None:
     steps = [*chain(C, C), undo("b", C)]
 
-    assert ready_steps([*steps, undo("a", W)]) == [undo("a", W)]
-    assert decide_run_end([*steps, undo("a", C)]) is RunVerb.CANCEL
+    assert ready_steps(RunState([*steps, undo("a", W)])) == [undo("a", W)]
+    assert decide_run_end(RunState([*steps, undo("a", C)])) is RunVerb.CANCEL
 
 
 def test_step_whose_only_job_failed_within_its_tolerance_is_not_undone() -> None:
     book, car = chain(C, F)
 
-    assert unreachable_steps([replace(book, tolerance="100%"), car, undo("a", W)]) == [undo("a", W)]
+    assert unreachable_steps(RunState([replace(book, tolerance="100%"), car, undo("a", W)])) == [undo("a", W)]
 
 
 @pytest.mark.parametrize(("status", "is_too_late"), [(C, True), (F, False)])
@@ -136,9 +135,9 @@ def test_run_with_only_clean_up_left_cannot_be_kept_from_completing(
 ) -> None:
     deploy, unlock = chain(status, R)
 
-    plan = plan_cancellation([deploy, replace(unlock, condition=Condition.ALWAYS)])
+    plan = plan_cancellation(RunState([deploy, replace(unlock, condition=Condition.ALWAYS)]))
 
-    assert (plan.cancelled, plan.clean_up, not plan.outcome) == ([], ["b"], is_too_late)
+    assert (list(plan.stops), plan.clean_up, not plan.outcome) == ([], ["b"], is_too_late)
 
 
 @pytest.mark.parametrize(
@@ -167,31 +166,31 @@ def test_step_stays_open_while_jobs_are_live_or_being_admitted() -> None:
 
 
 def test_a_step_without_jobs_completes() -> None:
-    assert decide_step_end(Step("a", "noop", R, is_admitted=True), StepCounts()) is StepVerb.COMPLETE
+    assert decide_step_end(Step("a", "noop", R, is_admitted=True), StepCounts()) is C
 
 
 def test_failures_inside_the_tolerance_complete_the_step() -> None:
     step = Step("a", "noop", R, tolerance="50%", is_admitted=True)
 
-    assert decide_step_end(step, StepCounts(total=4, failed=2)) is StepVerb.COMPLETE
-    assert decide_step_end(step, StepCounts(total=4, failed=3)) is StepVerb.FAIL
+    assert decide_step_end(step, StepCounts(total=4, failed=2)) is C
+    assert decide_step_end(step, StepCounts(total=4, failed=3)) is F
 
 
 def test_step_is_cancelled_only_if_all_its_jobs_are() -> None:
     step = Step("a", "noop", R, is_admitted=True)
 
-    assert decide_step_end(step, StepCounts(total=2, cancelled=1)) is StepVerb.COMPLETE
+    assert decide_step_end(step, StepCounts(total=2, cancelled=1)) is C
     assert decide_step_end(step, StepCounts(total=2, cancelled=1, live=1)) is None
-    assert decide_step_end(step, StepCounts(total=2, cancelled=2)) is StepVerb.CANCEL
-    assert decide_step_end(step, StepCounts()) is StepVerb.COMPLETE
+    assert decide_step_end(step, StepCounts(total=2, cancelled=2)) is StepStatus.CANCELLED
+    assert decide_step_end(step, StepCounts()) is C
 
 
 def test_a_run_ends_when_all_its_steps_have() -> None:
-    assert decide_run_end(chain(C, R)) is None
-    assert decide_run_end(chain(C, C)) is RunVerb.COMPLETE
-    assert decide_run_end(chain(C, F, S)) is RunVerb.FAIL
-    assert decide_run_end(chain(C, StepStatus.CANCELLED, S)) is RunVerb.CANCEL
-    assert decide_run_end(chain(F, StepStatus.CANCELLED)) is RunVerb.FAIL
+    assert decide_run_end(RunState(chain(C, R))) is None
+    assert decide_run_end(RunState(chain(C, C))) is RunVerb.COMPLETE
+    assert decide_run_end(RunState(chain(C, F, S))) is RunVerb.FAIL
+    assert decide_run_end(RunState(chain(C, StepStatus.CANCELLED, S))) is RunVerb.CANCEL
+    assert decide_run_end(RunState(chain(F, StepStatus.CANCELLED))) is RunVerb.FAIL
 
 
 @pytest.mark.parametrize(
@@ -226,9 +225,9 @@ def test_batch_timeout_covers_all_rounds_plus_a_margin() -> None:
 def test_step_is_skipped_only_if_all_its_jobs_declined() -> None:
     step = Step("a", "task", R, tolerance="1", is_admitted=True)
 
-    assert decide_step_end(step, StepCounts(total=2, declined=2)) is StepVerb.DECLINE
-    assert decide_step_end(step, StepCounts(total=2, declined=1)) is StepVerb.COMPLETE
-    assert decide_step_end(step, StepCounts(total=3, declined=1, failed=2)) is StepVerb.FAIL
+    assert decide_step_end(step, StepCounts(total=2, declined=2)) is S
+    assert decide_step_end(step, StepCounts(total=2, declined=1)) is C
+    assert decide_step_end(step, StepCounts(total=3, declined=1, failed=2)) is F
 
 
 def test_rerun_keeps_finished_jobs_only_if_their_input_and_effect_stand() -> None:
@@ -273,25 +272,28 @@ def test_join_needs_one_completed_branch_and_no_failure(
 ) -> None:
     steps = [*branches(*statuses), PAY]
 
-    assert (PAY in ready_steps(steps), PAY in unreachable_steps(steps)) == (starts is True, starts is False)
+    assert (PAY in ready_steps(RunState(steps)), PAY in unreachable_steps(RunState(steps))) == (
+        starts is True,
+        starts is False,
+    )
 
 
 def test_join_is_not_reached_through_clean_up_below_a_skipped_approval() -> None:
     log = Step("log", "task", C, ("review",), condition=Condition.ALWAYS)
     pay = replace(PAY, needs=("small", "log"))
 
-    assert unreachable_steps([*branches(S, S, S), log, pay]) == [pay]
-    assert ready_steps([*branches(C, S, S), log, pay]) == [pay]
+    assert unreachable_steps(RunState([*branches(S, S, S), log, pay])) == [pay]
+    assert ready_steps(RunState([*branches(C, S, S), log, pay])) == [pay]
 
 
 def test_join_does_not_pass_an_approval_that_a_tolerated_failure_has_skipped() -> None:
     small, large, review = branches(C, S, S)
     price = Step("price", "task", C, tolerance="1", task="t")
     steps = [small, replace(large, needs=("price",), for_each="price"), review]
-    partly_priced = replace(price, has_tolerated_failures=True)
+    partly_priced = replace(price, has_failed_jobs=True)
 
-    assert ready_steps([price, *steps, PAY]) == [PAY]
-    assert unreachable_steps([partly_priced, *steps, PAY]) == [PAY]
+    assert ready_steps(RunState([price, *steps, PAY])) == [PAY]
+    assert unreachable_steps(RunState([partly_priced, *steps, PAY])) == [PAY]
     plan = plan_rerun([partly_priced, *steps, replace(PAY, status=S)], failed=True)
     assert plan.repeated == {"price", "large", "review", "pay"}
 
@@ -305,19 +307,21 @@ def test_rerun_of_a_scan_job_ends_at_a_join() -> None:
 
 
 @pytest.mark.parametrize(
-    ("failed", "cancelled", "verb"),
-    [(0, 1, StepVerb.COMPLETE), (0, 2, StepVerb.CANCEL), (1, 1, StepVerb.FAIL)],
+    ("failed", "cancelled", "status"),
+    [(0, 1, C), (0, 2, StepStatus.CANCELLED), (1, 1, F)],
 )
-def test_cancelled_task_jobs_count_against_the_tolerance(failed: int, cancelled: int, verb: StepVerb) -> None:
+def test_cancelled_task_jobs_count_against_the_tolerance(
+    failed: int, cancelled: int, status: StepStatus
+) -> None:
     step = Step("a", "task", R, tolerance="1", is_admitted=True)
 
-    assert decide_step_end(step, StepCounts(total=3, failed=failed, cancelled=cancelled)) is verb
+    assert decide_step_end(step, StepCounts(total=3, failed=failed, cancelled=cancelled)) is status
 
 
 def test_undo_tolerates_no_failure() -> None:
     step = replace(undo("a", R), tolerance="1", is_admitted=True)
 
-    assert decide_step_end(step, StepCounts(total=3, failed=1)) is StepVerb.FAIL
+    assert decide_step_end(step, StepCounts(total=3, failed=1)) is F
 
 
 def test_percentage_is_exceeded_only_once_the_total_is_known() -> None:
@@ -329,7 +333,7 @@ def test_percentage_is_exceeded_only_once_the_total_is_known() -> None:
 
 
 def test_repeated_element_passes_no_approval_that_was_skipped_without_it() -> None:
-    price = Step("price", "task", C, tolerance="1", task="t", has_tolerated_failures=True)
+    price = Step("price", "task", C, tolerance="1", task="t", has_failed_jobs=True)
     total = Step("total", "task", C, ("price",))
     _, large, review = branches(C, S, S)
     pay = replace(PAY, status=C, needs=("price", "review"), for_each="price", task="t")

@@ -8,7 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from runlane.registry.lifecycle.states import STEPS, RunVerb, StepStatus, StepVerb
-from runlane_sdk._engine.step_graph import Step, decide_run_end, ready_steps, unreachable_steps
+from runlane_sdk._engine.run_state import RunState, decide_run_end
+from runlane_sdk._engine.start_conditions import ready_steps, unreachable_steps
+from runlane_sdk._engine.step_graph import Step
 from tests.support.registry.step_cases import Case
 from tests.support.registry.step_model import ModelEngine
 
@@ -51,9 +53,9 @@ def _with(steps: list[Step], changes: dict[str, StepStatus]) -> list[Step]:
 def test_any_order_of_outcomes_closes_the_run(steps: list[Step], data: st.DataObject) -> None:
     outcomes: list[StepStatus] = []
     for _ in range(4 * len(steps)):
-        unreachable = unreachable_steps(steps)
+        unreachable = unreachable_steps(RunState(steps))
         steps = _with(steps, {s.step_id: STEPS.advance(s.status, StepVerb.SKIP) for s in unreachable})
-        ready = ready_steps(steps)
+        ready = ready_steps(RunState(steps))
         steps = _with(steps, {s.step_id: STEPS.advance(s.status, StepVerb.OPEN) for s in ready})
         running = [s for s in steps if s.status is StepStatus.RUNNING]
         if not running:
@@ -64,7 +66,7 @@ def test_any_order_of_outcomes_closes_the_run(steps: list[Step], data: st.DataOb
         steps = _with(steps, {step.step_id: outcomes[-1]})
 
     expected = RunVerb.FAIL if StepStatus.FAILED in outcomes else RunVerb.COMPLETE
-    assert decide_run_end(steps) is expected
+    assert decide_run_end(RunState(steps)) is expected
 
 
 @given(graphs(), st.data())
@@ -72,8 +74,8 @@ def test_no_step_is_both_ready_and_unreachable(steps: list[Step], data: st.DataO
     changes = {s.step_id: data.draw(st.sampled_from(StepStatus)) for s in steps}
     steps = _with(steps, changes)
 
-    ready = {s.step_id for s in ready_steps(steps)}
-    unreachable = {s.step_id for s in unreachable_steps(steps)}
+    ready = {s.step_id for s in ready_steps(RunState(steps))}
+    unreachable = {s.step_id for s in unreachable_steps(RunState(steps))}
 
     assert not ready & unreachable
     assert all(changes[need] is StepStatus.COMPLETED for s in steps if s.step_id in ready for need in s.needs)

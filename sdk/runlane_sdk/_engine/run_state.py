@@ -1,0 +1,121 @@
+"""The one value from which every decision about a run is made.
+
+An engine, which is the server or the test fixture, loads a `RunState` while the run is locked. It passes that
+to `plan_advance` or `plan_cancellation`, and applies the plan as it is. The value holds no jobs, only their
+numbers, so its size does not depend on that of a fan-out.
+
+Source: `docs/concepts/workflows.md`.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+
+from runlane_sdk._engine.step_graph import (
+    RunVerb,
+    Step,
+    StepCounts,
+    StepStatus,
+    can_complete,
+    find_loose_ends,
+)
+
+
+class StopRequest(StrEnum):
+    """A request to stop a run."""
+
+    CANCEL = "cancel"
+    TIMEOUT = "timeout"  # like a cancellation, but the run fails, and its chain is not affected
+    FORCE = "force"  # ends the run and its children at once, without clean-up
+
+
+@dataclass(frozen=True, slots=True)
+class LiveJobs:
+    """A running step's jobs that have not ended, by how far they have got."""
+
+    started: int = 0
+    """The tasks and children that are running, or that have ended without their jobs showing it yet."""
+    retrying: int = 0
+    """The tasks that wait for another attempt, after one that may have had an effect."""
+    unstarted: int = 0
+    """All other jobs. Those of waits, approvals and scans always count here, because they can be stopped."""
+
+
+@dataclass(frozen=True, slots=True)
+class ChainState:
+    """What decides whether a run of a repeating workflow is followed by another."""
+
+    repeat_step: str | None
+    """The step that returns the next input, or None if this version of the workflow no longer repeats."""
+    has_next_input: bool = False
+    is_cancelled: bool = False
+    """Whether it was cancelled when that was, or might have been, too late for this run."""
+    is_expired: bool = False
+    """Whether it is a child, and the timeout of its parent's step has passed."""
+    is_paused: bool = False
+    has_waited: bool = False
+    """Whether this run has waited for a signal, an approval or at least `MIN_WAIT`."""
+    burst_length: int = 1
+    """How many runs have followed each other without a wait, up to this one."""
+    max_burst: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class RunState:
+    """All that a decision about a run needs to know.
+
+    Three fields are costly, because loading them locks or searches many rows. Their descriptions say when an
+    engine must load them.
+    """
+
+    steps: Sequence[Step]
+    """In the order of the definition."""
+    counts: Mapping[str, StepCounts] = field(default_factory=dict)
+    """For each running step that has all its jobs, once these have all ended."""
+    pending_stop: StopRequest | None = None
+    """An earlier request, which waits for started tasks to decide whether it is too late."""
+    has_timed_out: bool = False
+    """Whether a timeout has cancelled steps. Those then count as failed."""
+    chain: ChainState | None = None
+    has_batches: bool = False
+    """Whether scan workers may still hold batches of it, so that it cannot end."""
+    live_jobs: Mapping[str, LiveJobs] = field(default_factory=dict)
+    """For the running steps of `list_stoppable`. Loaded before anything is stopped. See `is_stopping`."""
+    children: Mapping[str, Sequence["RunState"]] = field(default_factory=dict)
+    """The open child runs of each step. Loaded for a request to stop, whether it is new or pending."""
+    lacks_exposures: bool = False
+    """Whether hosts that it has scanned still wait to be matched. Loaded if `reads_exposures` says so."""
+
+    def get_step(self, step_id: str) -> Step:
+        return next(step for step in self.steps if step.step_id == step_id)
+
+    @property
+    def running(self) -> list[Step]:
+        return [step for step in self.steps if step.status is StepStatus.RUNNING]
+
+    @property
+    def has_open_steps(self) -> bool:
+        return any(step.is_open for step in self.steps)
+
+    def with_steps(self, changed: Iterable[Step]) -> "RunState":
+        """Return a copy that has these versions of its steps."""
+        by_id = {step.step_id: step for step in changed}
+        return replace(self, steps=[by_id.get(step.step_id, step) for step in self.steps])
+
+
+def has_failed(step: Step, *, has_timed_out: bool) -> bool:
+    """Return whether a step counts as failed. After a timeout of its run, a cancelled one does."""
+    return step.status is StepStatus.FAILED or (has_timed_out and step.status is StepStatus.CANCELLED)
+
+
+def decide_run_end(run: RunState) -> RunVerb | None:
+    """Decide whether a run completes, fails or is cancelled. Return None if any step is unfinished."""
+    if run.has_open_steps:
+        return None
+    steps = [step for step in run.steps if not step.is_partial]
+    loose = find_loose_ends(steps)
+    if any(has_failed(step, has_timed_out=run.has_timed_out) for step in steps) or loose.owed_undos:
+        return RunVerb.FAIL
+    if can_complete(steps):
+        return RunVerb.COMPLETE
+    return RunVerb.FAIL if loose.unknown_pivots else RunVerb.CANCEL
