@@ -4,7 +4,7 @@
 As with tasks, copying compares two tables and keeps no cursor, so a lost nudge loses no outcome. All
 functions expect the parent to be locked. `runs.children` starts the children.
 
-Source: `docs/adr/0061-link-runs-as-children-and-chains.md`.
+Source: `docs/concepts/workflows.md`, "Children".
 """
 
 from dataclasses import dataclass, field

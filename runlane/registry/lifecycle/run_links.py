@@ -3,7 +3,7 @@
 Lock order: a parent before its children, and a run before the next one in its chain. An ending child
 therefore never waits for its parent's lock.
 
-Source: `docs/adr/0061-link-runs-as-children-and-chains.md`.
+Source: `docs/concepts/workflows.md`, "Children" and "Chains".
 """
 
 from collections.abc import Iterable

@@ -4,7 +4,7 @@
 A child is stored in the transaction that marks its job as in progress, while the parent is locked. So a job
 never has two children, and a cancellation of the parent sees all of them.
 
-Source: `docs/adr/0061-link-runs-as-children-and-chains.md`.
+Source: `docs/concepts/workflows.md`, "Children".
 """
 
 from dataclasses import dataclass, replace

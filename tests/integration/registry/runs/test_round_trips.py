@@ -28,7 +28,7 @@ from tests.support.work.work_runner_harness import queue_worker
 
 pytestmark = pytest.mark.integration
 
-MAX_ROUND_TRIPS_PER_STEP: Final = 48
+MAX_ROUND_TRIPS_PER_STEP: Final = 25
 
 EXTRA_STEPS: Final = len(quick_workflows.long.steps) - len(quick_workflows.short.steps)
 MIN_ROUNDS: Final = 3
