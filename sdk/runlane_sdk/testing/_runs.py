@@ -317,7 +317,7 @@ class InlineRun:
         return RunState(
             self._graph,
             has_timed_out=bool(self._timeout),
-            chain=repeat and ChainState(repeat.step, self.read_next_input() is not None),
+            chain=ChainState(repeat.step, self.read_next_input() is not None) if repeat else None,
             live_jobs={step.step_id: LiveJobs(unstarted=1) for step in self._graph},
             children={
                 step.step_id: [child._state for child in self._list_open_children(step.step_id)]
