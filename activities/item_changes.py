@@ -51,9 +51,7 @@ class ItemChanges:
 
     def notify(self, label: str) -> None:
         """Handle a notification, whose payload is the label of a work item."""
-        if not label:  # A queue worker of 0.2.0 does not say which run it means.
-            self._notify_all()
-        elif event := self._events.get(label):
+        if event := self._events.get(label):
             event.set()
 
     def _notify_all(self) -> None:

@@ -24,6 +24,7 @@ from runlane.db import query
 from runlane.db.connection import Connection, Pool, open_connection
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.tables.definitions import tools
+from runlane.maintenance.upgrade_check import require_upgradable
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.probes import noop
 from runlane.scanning.tools import FanOut
@@ -56,12 +57,23 @@ def _config(url: str) -> "Config":
     return config
 
 
+async def check_upgrade(url: str) -> None:
+    """Raise the errors of `require_upgradable`. `url` must connect as the role that owns the schema."""
+    async with open_connection(url) as conn:
+        await require_upgradable(conn, await get_revision(conn), revisions())
+
+
 async def upgrade(url: str) -> None:
     """Apply the missing migrations. `url` must connect as the role that owns the schema.
 
     Alembic runs in a thread, because the migrations start their own event loop.
+
+    Raises:
+        Conflict: As for `require_upgradable`. No migration has been applied.
     """
     from alembic import command
+
+    await check_upgrade(url)
 
     def run() -> None:
         with _ALEMBIC_LOCK:

@@ -29,7 +29,6 @@ from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import job_histories, jobs
 from runlane.registry.lifecycle import events as lifecycle_events
-from runlane.registry.lifecycle.blocked_reasons import lacks_codes_sql
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING, takes_reruns_sql
 from runlane.registry.lifecycle.states import MAX_FAILURES, RunStatus, StepStatus
 from runlane.registry.policies import blackouts
@@ -279,11 +278,6 @@ WITH late_runs AS (
 SELECT count(*), pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 """
 
-_LACKING_CODES: Final = f"""
-SELECT id FROM job_histories h WHERE closed_at IS NULL AND nudged_at IS NULL AND {lacks_codes_sql("h")}
-LIMIT $1
-"""
-
 _NO_START_PENDING: Final = f"""
 h.closed_at IS NULL AND NOT EXISTS (
   SELECT FROM commands c WHERE c.done_at IS NULL AND c.kind = '{CommandKind.START_RUN}'
@@ -376,12 +370,8 @@ async def repeat_nudges(conn: Connection, limit: int) -> int:
 
     A workflow is skipped if its earlier nudge has not been sent yet. `limit` applies separately to runs and
     to shards. Returns the number of nudges queued.
-
-    This also nudges the runs that have been waiting since an upgrade from 0.2.0, so that they store their
-    reasons for waiting with codes.
     """
-    upgraded = await query.fetch_values(conn, _LACKING_CODES, limit)
-    return len(await nudge_runs(conn, upgraded)) + int(await conn.fetchval(_REPEAT_NUDGES, limit))
+    return int(await conn.fetchval(_REPEAT_NUDGES, limit))
 
 
 async def find_open_runs(conn: Connection, after: UUID, limit: int | None = None) -> list[UUID]:

@@ -28,7 +28,7 @@ class QueueWorker:
 _FOREIGN_STEPS: Final = """
 SELECT name FROM work_kinds k WHERE workflow <> '' AND NOT EXISTS (
   SELECT FROM workflow_definitions d WHERE d.workspace_id = $1 AND d.name = k.workflow
-    AND coalesce(d.registration, d.declaration) -> 'application' = k.spec -> 'application')"""
+    AND d.declaration -> 'application' = k.spec -> 'application')"""
 
 # A name without a host belongs to the check of an application at start-up, which runs nothing.
 _WORKERS: Final = f"""

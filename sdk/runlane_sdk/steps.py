@@ -194,7 +194,7 @@ class JobSources(BaseModel, frozen=True):
     definition: dict[str, Any]
     input: dict[str, Any]
     validation: InputValidation | None
-    """None in a run that was started by version 0.2.0, which validated only what each step took."""
+    """None in the reruns of a run from before 0.3.0, whose steps validated only what they took."""
     step_id: str
     subject_id: UUID
     spec: dict[str, Any]

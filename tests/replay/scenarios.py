@@ -284,7 +284,7 @@ async def _steps_completed(harness: RunHarness) -> ScenarioResult:
             gate = StepIdentity(harness.workspace_id, run_id, "gate")
             await approvals.decide(conn, gate, AuditContext(), is_approved=True)
         status = await harness.wait_for_result(run_id)
-    return _run_result(run_id, status, "run_task_wait_approval")
+    return _run_result(run_id, status, "run_task_wait_approval_with_codes")
 
 
 async def _steps_failed(harness: RunHarness) -> ScenarioResult:
@@ -486,7 +486,7 @@ PATH_SCENARIOS: Final = (
     Scenario(_resumed, ("run_resumed_after_termination",), "completed"),
     Scenario(_reset, ("run_reset",), "completed"),
     Scenario(_merge_failed, ("run_merge_failed_then_retried",), "completed"),
-    Scenario(_steps_completed, ("run_task_wait_approval",), "completed"),
+    Scenario(_steps_completed, ("run_task_wait_approval_with_codes",), "completed"),
     Scenario(_steps_failed, ("run_failed_then_cleaned_up_attended",), "failed"),
     Scenario(_steps_cancelled, ("run_cancelled_then_cleaned_up_attended",), "cancelled"),
     Scenario(_slow_clean_up, ("run_cancelled_then_cleaned_up_slowly",), "cancelled"),

@@ -17,14 +17,12 @@ from runlane.workspaces.api_keys import Permission
 def _describe_status(release: ReleaseSummary) -> object:
     if release.is_current:
         return Toned("Current", "good") if release.workers else Toned("Current, without a worker", "warn")
-    if not release.created_at:
-        return "Open runs need the code from before the upgrade" if release.open_runs else "No open runs"
     return "Replaced, with open runs" if release.open_runs else "Replaced"
 
 
 def _list_actions(release: ReleaseSummary) -> list[str]:
     path = with_query("/workflows/rollback", application=release.application, to=release.name)
-    return [path] if release.created_at and not release.is_current else []
+    return [] if release.is_current else [path]
 
 
 async def _load_table(context: Context, *, is_complete: bool) -> Table:

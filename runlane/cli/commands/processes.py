@@ -210,14 +210,23 @@ async def migrate_database(
     from runlane.clients.storage import Storage
     from runlane.core import names
     from runlane.db.connection import open_pool
-    from runlane.maintenance.migrate import is_at_head, refresh_member_views, seed_tools, upgrade
+    from runlane.maintenance.migrate import (
+        check_upgrade,
+        is_at_head,
+        refresh_member_views,
+        seed_tools,
+        upgrade,
+    )
 
     await require_database(settings, "database_url")
     await require_database(settings, "database_system_url")
     if await is_at_head(settings.database_url):
         await refresh_member_views(settings.database_url)
+    elif apply_migrations:
+        await check_upgrade(settings.database_url)  # Another process would report it only in its log.
+        await apply_migrations(settings.database_url)
     else:
-        await (apply_migrations or upgrade)(settings.database_url)
+        await upgrade(settings.database_url)
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
     try:
         await seed_tools(pool, enable_noop=enable_noop)

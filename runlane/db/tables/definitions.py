@@ -60,7 +60,7 @@ workflow_definitions = table(
     required("name", sa.Text),
     required("version", sa.Integer, default="1"),
     required("body", JSONB),
-    nullable("registration", JSONB),  # What a worker of 0.2.0 stores instead of `declaration`.
+    nullable("registration", JSONB),  # Always NULL. It stays because 0.3.0 reads it.
     nullable("declaration", JSONB),  # The application, modules and spec that saved it. NULL if a person did.
     nullable("release", sa.Text),  # The current release, or the one that removed the workflow.
     created_at(),
@@ -115,7 +115,7 @@ release_workers = table(
     sa.PrimaryKeyConstraint("worker"),
 )
 
-# A workflow that a queue worker of 0.2.0 has loaded. Later versions write `release_workers` instead.
+# A workflow that a queue worker of 0.2.0 had loaded. The upgrade empties it. It stays because 0.3.0 reads it.
 workflow_registrations = table(
     "workflow_registrations",
     required("name", sa.Text),

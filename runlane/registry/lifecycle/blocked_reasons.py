@@ -1,4 +1,3 @@
-# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The reasons why a run's steps cannot proceed.
 
 They are stored in `job_histories.blocked_reasons`. Code branches on a reason's `code` and `step_id`. The
@@ -79,10 +78,3 @@ def is_only_paused_sql(run: str) -> str:
     """Build the condition that a pause is all that holds up the run with this alias."""
     others = (code for code in BlockCode if code is not BlockCode.PAUSED)
     return f"({has_reason_sql(run, BlockCode.PAUSED)} AND NOT {has_reason_sql(run, *others)})"
-
-
-def lacks_codes_sql(run: str) -> str:
-    """Build the condition that a run's sentence was written by Runlane 0.2.0, which stored no codes."""
-    return f"""{run}.blocked_reason IS DISTINCT FROM (
-  SELECT string_agg(DISTINCT reason.text COLLATE "C", '; ' ORDER BY reason.text COLLATE "C")
-  FROM jsonb_to_recordset({run}.blocked_reasons) AS reason (text text))"""

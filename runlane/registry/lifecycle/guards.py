@@ -18,9 +18,7 @@ from runlane.registry.lifecycle.states import (
     StepStatus,
     StepVerb,
 )
-from runlane_sdk._engine.step_graph import WorkflowTool
 
-_WORKFLOW_TOOLS: Final = ", ".join(f"'{tool}'" for tool in WorkflowTool)
 _MACHINES: Final[dict[type, StateMachine[Any, Any]]] = {JobVerb: JOBS, StepVerb: STEPS, RunVerb: RUNS}
 
 
@@ -95,15 +93,12 @@ WHERE is_outcome_unknown AND NOT is_resolved"""  # noqa: S608
 def lacks_jobs_sql(run_id: str, step_id: str) -> str:
     """Build a SQL condition for whether retention has taken the jobs of a task, wait, receive or approval.
 
-    The arguments are SQL expressions. Version 0.2.0 deleted jobs one by one without marking their run, so
-    this also counts them.
+    The arguments are SQL expressions.
     """
     return f"""NOT EXISTS (
   SELECT FROM run_steps kept JOIN job_histories run ON run.id = kept.run_id
   WHERE (kept.run_id, kept.step_id) = ({run_id}, {step_id}) AND run.jobs_pruned_at IS NULL
-    AND (run.closed_at IS NULL OR kept.tool_id NOT IN ({_WORKFLOW_TOOLS}) OR kept.jobs_total <= (
-      SELECT count(*) FROM jobs WHERE (run_id, step_id) = (kept.run_id, kept.step_id) AND generation = 0))
-  {AS_LOOKUP})"""  # noqa: S608
+  {AS_LOOKUP})"""
 
 
 def takes_reruns_sql(step: str) -> str:

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import func, null, select, update
+from sqlalchemy import func, select, update
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core.errors import Conflict, Forbidden, Invalid, NotFound, Refused
@@ -32,14 +32,13 @@ LOOP: Final = parking.Loop("workflow registrations")
 
 _AUTHOR_PREFIX: Final = "application:"
 _saved: Final = workflow_definitions.c
-_DECLARED: Final = select(
-    _saved.id, _saved.workspace_id, _saved.name, definitions.DECLARATION.label("declaration")
-).where(_saved.deleted_at.is_(None))
+_DECLARED: Final = select(_saved.id, _saved.workspace_id, _saved.name, _saved.declaration).where(
+    _saved.deleted_at.is_(None)
+)
 
 _HAS_WORKER: Final = """
 SELECT EXISTS (SELECT FROM release_workers w JOIN releases r ON r.name = w.release
                WHERE r.application = $1 AND w.live_until > statement_timestamp())
-  OR EXISTS (SELECT FROM workflow_registrations WHERE application = $1 AND live_until > statement_timestamp())
 """
 
 # A workflow that comes back keeps its ID, and with it its waiting events, its versions and its runs.
@@ -59,7 +58,7 @@ async def find_current(conn: Connection, application: str) -> Release | None:
 async def load_saved_workflows(conn: Connection, application: str) -> dict[str, Declaration]:
     """Return an application's workflows that runs can start from now, by name."""
     rows = await query.fetch_records(conn, _DECLARED.where(application == definitions.APPLICATION))
-    return {  # What 0.2.0 has saved lacks the digest.
+    return {  # A declaration from before 0.3.0 lacks the digest, which SQL cannot compute.
         name: declare(application, each["modules"], WorkflowSpec(**each["spec"])) | each
         for _, _, name, each in rows
     }
@@ -224,8 +223,7 @@ async def _check_owner(
 
 
 async def _mark(conn: Connection, definition_id: UUID, release: Release, declaration: Declaration) -> None:
-    # Without `registration`, a worker of 0.2.0 takes the definition for a person's, and leaves it alone.
-    values = {"release": release.name, "declaration": declaration, "registration": null()}
+    values = {"release": release.name, "declaration": declaration}
     await query.execute(conn, update(workflow_definitions).filter_by(id=definition_id).values(values))
 
 

@@ -16,15 +16,13 @@ RECENT_RELEASES: Final = 5
 class ReleaseSummary:
     """One version of an application that has workflows in this workspace."""
 
-    name: str = described(
-        "`APPLICATION@REVISION`, or `APPLICATION (Runlane 0.2.0)` for that version's workers and runs."
-    )
+    name: str = described("`APPLICATION@REVISION`.")
     application: str
     is_current: bool = described("Whether new runs use it.")
     previous: str | None = described("The release that it replaced when it was deployed.")
     workers: list[str] = described("The names of its online workers.")
     open_runs: int = described("This workspace's runs that started with it and have not ended.")
-    created_at: datetime | None = described("Null for `Runlane 0.2.0`, to which you cannot roll back.")
+    created_at: datetime
 
 
 # Index: job_histories_open_by_workspace.
@@ -43,22 +41,6 @@ SELECT name, application, is_current, previous, workers, open_runs, created_at F
 ) listed
 WHERE $2 OR is_current OR workers <> '{{}}' OR open_runs > 0 OR age <= {RECENT_RELEASES}
 ORDER BY application, age
-"""
-
-# The workers of 0.2.0, and the runs that started before their application's first release.
-_BEFORE_RELEASES: Final = """
-WITH declared AS (
-  SELECT id, coalesce(registration, declaration) ->> 'application' AS application
-  FROM workflow_definitions WHERE workspace_id = $1)
-SELECT application || ' (Runlane 0.2.0)' AS name, application, false AS is_current, NULL AS previous,
-  coalesce(workers, '{}') AS workers, coalesce(open_runs, 0) AS open_runs, NULL AS created_at
-FROM (SELECT application, array_agg(DISTINCT worker) AS workers FROM workflow_registrations
-      WHERE live_until > statement_timestamp() GROUP BY application) w
-FULL JOIN (SELECT d.application, count(*) AS open_runs
-           FROM job_histories h JOIN declared d ON d.id = h.definition_id
-           WHERE h.workspace_id = $1 AND h.closed_at IS NULL AND h.release IS NULL
-           GROUP BY d.application) h USING (application)
-WHERE application IN (SELECT application FROM declared)
 """
 
 
@@ -82,9 +64,7 @@ async def list_releases(conn: Connection, workspace_id: UUID, *, is_complete: bo
 
     Unless `is_complete`, these are only the latest few, the current one, and those with workers or open runs.
     """
-    stored = await query.fetch_all(conn, _RELEASES, ReleaseSummary, workspace_id, is_complete)
-    earlier = await query.fetch_all(conn, _BEFORE_RELEASES, ReleaseSummary, workspace_id)
-    return sorted([*stored, *earlier], key=lambda each: each.application)
+    return await query.fetch_all(conn, _RELEASES, ReleaseSummary, workspace_id, is_complete)
 
 
 async def list_release_warnings(conn: Connection, workspace_id: UUID, name: str | None = None) -> list[str]:

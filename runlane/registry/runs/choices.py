@@ -22,17 +22,9 @@ class RunChoices:
     supplied_by: list[str] = described(SUPPLIED_BY)
 
 
-# A run of 0.1.0 has no `supplied_by`. Its starter counts, and so do those of the runs that it repeats.
 _CHOICES: Final = """
-WITH RECURSIVE runs AS (
-  SELECT supplied_by, created_by, trigger, rerun_of FROM job_histories WHERE workspace_id = $1 AND id = $2
-  UNION ALL
-  SELECT h.supplied_by, h.created_by, h.trigger, h.rerun_of
-  FROM runs JOIN job_histories h ON h.id = runs.rerun_of WHERE runs.supplied_by = '{}'
-)
 SELECT coalesce(validation -> 'values', input) AS input, overrides, ARRAY(
-  SELECT unnest(supplied_by) FROM runs
-  UNION SELECT created_by FROM runs WHERE trigger <> 'event' AND created_by IS NOT NULL
+  SELECT unnest(supplied_by) UNION SELECT created_by WHERE trigger <> 'event' AND created_by IS NOT NULL
   ORDER BY 1) AS supplied_by
 FROM job_histories WHERE workspace_id = $1 AND id = $2
 """

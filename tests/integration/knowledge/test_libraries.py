@@ -1,15 +1,13 @@
 """A JavaScript library that a crawl has read gets exposures, which end when it is upgraded."""
 
-import re
 from pathlib import Path
 
 import pytest
 
 from runlane.knowledge.exposures import service as exposures
-from runlane.knowledge.feeds.service import list_fingerprints
 from tests.integration.knowledge.test_feeds import load
 from tests.support.api_harness import ApiHarness, Caller
-from tests.support.knowledge.advisories import CVE, gitleaks, kev, retirejs
+from tests.support.knowledge.advisories import CVE, kev, retirejs
 from tests.support.knowledge.pipeline import Pipeline
 from tests.support.registry.estate import ENV, Estate
 
@@ -93,23 +91,3 @@ async def test_exploited_findings_are_counted_only_with_data(estate: Estate, fee
     await load(feeds, kev=kev(1))
 
     assert await count_exploited(estate) == {0}
-
-
-async def test_rollback_statements_hide_what_0_1_0_would_misread(estate: Estate, feeds: Pipeline) -> None:
-    pool = estate.api.pool
-    await load(feeds, gitleaks=gitleaks(), kev=kev(1))
-    await match(estate)
-    await pool.execute("UPDATE vulnerabilities SET verdict = 'possible' WHERE check_id = $1", ENV)
-    async with pool.acquire() as conn:
-        fingerprints = await list_fingerprints(conn)
-    guide = (ROOT / "docs/operations/upgrading.md").read_text().partition("## Rolling back")[2]
-
-    for statements in re.findall(r"(?s)```sql(.*?)```", guide):
-        await pool.execute(statements)
-
-    assert [each["verdict"] for each in await estate.findings(ENV)] == [None]
-    assert [each["verdict"] for each in await estate.findings(CVE)] == ["affected"]
-    assert await pool.fetchval("SELECT array_agg(name) FROM feeds") == ["kev"]
-    await load(feeds, retirejs=retirejs(), gitleaks=gitleaks())  # After the next upgrade.
-    async with pool.acquire() as conn:
-        assert await list_fingerprints(conn) == fingerprints

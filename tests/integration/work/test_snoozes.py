@@ -36,7 +36,7 @@ async def test_snooze_is_no_failure_and_voids_its_claim(queue: QueueHarness) -> 
     assert (result.outcome, found.status, found.last_error) == (ReportOutcome.SNOOZED, "runnable", None)
     assert (found.attempts, found.failures, found.snoozes, found.snoozed_until) == (1, 0, 1, found.run_after)
     assert [(each.outcome, each.error) for each in found.attempt_history] == [("snoozed", None)]
-    assert await queue.outcomes(item_id) == ["released"]  # Version 0.2.0 knows no other.
+    assert await queue.outcomes(item_id) == ["released"]
     assert await queue.events(item_id) == []
     assert not await queue.claim()
     assert all(each.rejection for each in (*await queue.snooze(ref), *await queue.complete(ref)))

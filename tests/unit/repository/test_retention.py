@@ -23,7 +23,7 @@ PRUNED_BY = {
     "inventory/statistics/summaries.py": "pending_summary_runs",
     "knowledge/exposures/service.py": "pending_matches",
     "knowledge/documents/maintenance.py": "knowledge_docs knowledge_artifacts",
-    "registry/releases/registrations.py": "workflow_registrations release_workers",
+    "registry/releases/registrations.py": "release_workers",
     "registry/automation/triggers.py": "pending_triggers",
     "registry/fleet/presence.py": "outages worker_losses",
     "registry/scan_jobs/staging.py": "uploads",
@@ -69,6 +69,7 @@ KEPT_BECAUSE = {
     "A thin run is still found by its key. Thinning removes its input from this text.": "run_search_texts",
     "A worker of a forgotten release would deploy it again.": "releases",
     "A trigger deletes them when their step ends.": "step_hosts",
+    "A migration has emptied it, and nothing writes to it.": "workflow_registrations",
     "They name the archived objects.": "audit_archives",
 }
 

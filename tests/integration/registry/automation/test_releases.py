@@ -25,6 +25,8 @@ from runlane_sdk.kinds import OpenPayload, WorkKind
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.cli import Terminal
 from tests.support.console.client import links_of, signed_in, text_of
+from tests.support.databases import Database
+from tests.support.old_rows import convert_old_rows
 from tests.support.registry.triggers import end_runs
 
 pytestmark = pytest.mark.integration
@@ -333,12 +335,15 @@ async def test_console_and_commands_show_releases_and_roll_back(
     assert await apply(api) == ["new"]
 
 
-async def test_first_release_adopts_what_version_0_2_saved(api: ApiHarness, caller: Caller) -> None:
+async def test_first_release_adopts_what_version_0_2_saved(
+    api: ApiHarness, caller: Caller, database: Database
+) -> None:
     options = {"cron": "0 6 * * *", "on": "emitted:due"}
     await apply(api, load("old", **options).renew, worker("old", mail=build("mail", "send")).renew)
     register = "UPDATE workflow_definitions SET registration = declaration - 'digest'"
     await api.pool.execute("DELETE FROM releases")
     await api.pool.execute(f"{register}, declaration = NULL, release = NULL")
+    await convert_old_rows(database)
     (schedule,) = await list_schedules(caller)
     await caller.http.post(f"/v1/schedules/{schedule['id']}/pause")
     await emit(caller)
@@ -351,41 +356,6 @@ async def test_first_release_adopts_what_version_0_2_saved(api: ApiHarness, call
     assert await api.pool.fetchval("SELECT count(registration) FROM workflow_definitions") == 0
     with pytest.raises(RaiseError, match="Upgrade or stop that worker"):
         await api.pool.execute(register)
-
-
-async def test_runs_and_workers_of_version_0_2_are_listed_until_they_end(
-    api: ApiHarness, caller: Caller
-) -> None:
-    async def list_releases(viewer: Caller) -> list[tuple[str, list[str], int]]:
-        listed = (await viewer.http.get("/v1/releases")).json()["items"]
-        return [(each["name"], each["workers"], each["open_runs"]) for each in listed]
-
-    new = load("new")
-    await apply(api, new.renew)
-    await caller.http.post("/v1/runs", json={"definition": "report"})
-    await api.pool.execute("UPDATE job_histories SET release = NULL")
-    await api.pool.execute(
-        "INSERT INTO workflow_registrations "
-        "(name, worker, application, modules, spec, registered_at, live_until) "
-        "VALUES ('report', 'old', 'shop', '{}', '{}', now(), now() + interval '1 hour')"
-    )
-    await caller.http.put("/v1/definitions", json={"definition": build("manual", "wait").definition})
-    for name in ("report", "manual"):
-        (await caller.http.post("/v1/runs", json={"definition": name})).raise_for_status()
-
-    assert await list_releases(caller) == [
-        ("shop@new", [new.worker], 1),
-        ("shop (Runlane 0.2.0)", ["old"], 1),
-    ]
-    async with signed_in(api, caller.workspace_id) as console:
-        page = await console.open("/workflows")
-    assert "shop (Runlane 0.2.0) Open runs need the code from before the upgrade old 1" in text_of(page)
-    assert not links_of(page, "a[href*=rollback]")
-    async with api.caller("theirs") as other:
-        assert await list_releases(other) == []
-    await end_runs(api)
-    await api.pool.execute("UPDATE workflow_registrations SET live_until = now()")
-    assert await list_releases(caller) == [("shop@new", [new.worker], 0)]
 
 
 async def test_renamed_application_keeps_its_workflows(api: ApiHarness, caller: Caller) -> None:

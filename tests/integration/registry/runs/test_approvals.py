@@ -15,6 +15,8 @@ from runlane.registry.runs import start
 from runlane.registry.runs.approvals import MAX_VALUES
 from tests.support.api_harness import assert_problem
 from tests.support.console.client import signed_in, text_of
+from tests.support.databases import Database
+from tests.support.old_rows import convert_old_rows
 from tests.support.registry.run_changes import close_step
 from tests.support.registry.task_steps import Runs, echo
 from tests.support.registry.triggers import save
@@ -155,11 +157,14 @@ async def test_whoever_caused_the_emitting_task_is_barred(runs: Runs, ana: Runs,
     assert await is_barred(ana, await emit(runs, caused_by=str(emitter.id)))
 
 
-async def test_starters_of_runs_without_recorded_suppliers_stay_barred(runs: Runs, ana: Runs) -> None:
+async def test_starters_of_runs_without_recorded_suppliers_stay_barred(
+    runs: Runs, ana: Runs, database: Database
+) -> None:
     original = await ana.start(GUARDED)
     await runs.post(f"runs/{original}/cancel")
     rerun = (await runs.post(f"runs/{original}/rerun"))["run_id"]
     await runs.api.pool.execute("UPDATE job_histories SET supplied_by = DEFAULT")
+    await convert_old_rows(database)
 
     assert await is_barred(ana, rerun)
     assert await is_barred(runs, rerun)

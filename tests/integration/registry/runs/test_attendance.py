@@ -260,7 +260,7 @@ async def test_error_of_one_run_reaches_only_its_own_workflow(core: Core, databa
     assert await core.pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'workflow.run.started'") == 2
 
 
-async def test_notification_wakes_only_its_run_unless_it_names_none(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_notification_wakes_only_its_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(item_changes, "MAX_RUNS", 2)
     changes = ItemChanges()
     first, second = changes.watch(UUID(int=1)), changes.watch(UUID(int=2))
@@ -271,9 +271,6 @@ async def test_notification_wakes_only_its_run_unless_it_names_none(monkeypatch:
     changes.notify(attendance.NEW_JOBS)
     changes.notify(names.run_subject(UUID(int=2)))
     assert (first.is_set(), second.is_set()) == (False, True)
-    changes.notify("")
-    assert first.is_set()
 
-    first.clear()
     changes.watch(UUID(int=3))
     await until(first.is_set)  # It no longer hears of its items, so it must not wait for them.

@@ -5,7 +5,6 @@ from uuid import UUID
 
 import pytest
 
-from runlane.maintenance import recovery
 from runlane.registry.lifecycle import metrics
 from runlane.registry.runs.advance import AdvanceRequest
 from runlane.registry.scan_jobs import dispatch
@@ -76,18 +75,3 @@ async def test_metrics_count_a_pause_as_blocked_but_not_an_approval(runs: Runs) 
 
     assert [row["state"] for row in await runs.api.pool.fetch(metrics._OPEN_RUNS)] == ["blocked"]
     assert await list_reasons(flow) == [("paused", "gate")]
-
-
-async def test_sweep_gives_codes_to_a_run_that_has_waited_since_an_upgrade(runs: Runs) -> None:
-    flow, pool = Flow(runs), runs.api.pool
-    await flow.start(a_z={"run": "approval"}, aa={"run": "approval"})
-    await flow.advance()
-    async with pool.acquire() as conn:
-        assert await recovery.repeat_nudges(conn, 10) == 0
-        await conn.execute("UPDATE job_histories SET blocked_reasons = DEFAULT")
-
-        assert await recovery.repeat_nudges(conn, 10) == 1
-        await flow.advance()
-
-        assert await list_reasons(flow) == [("approval", "a_z"), ("approval", "aa")]
-        assert await recovery.repeat_nudges(conn, 10) == 0

@@ -8,6 +8,8 @@ import pytest
 from runlane.maintenance.model import Retention
 from runlane.maintenance.retention import build_prune_rules, prune_rows
 from tests.support.api_harness import assert_problem
+from tests.support.databases import Database
+from tests.support.old_rows import FORGET_MARKS, convert_old_rows
 from tests.support.registry.applications import register_application
 from tests.support.registry.examples import serving
 from tests.support.registry.manual_runs import Flow, expire_runs
@@ -69,13 +71,16 @@ async def test_owed_undo_runs_beside_a_newer_run_without_taking_its_key(flow: Fl
 
 
 @pytest.mark.parametrize("is_from_0_2_0", [False, True])
-async def test_completed_run_has_one_line_of_reruns(flow: Flow, is_from_0_2_0: bool) -> None:
+async def test_completed_run_has_one_line_of_reruns(
+    flow: Flow, database: Database, is_from_0_2_0: bool
+) -> None:
     await flow.start(charge=CHARGE)
     await flow.complete()
     first = flow.id
     await flow.rerun(from_step="charge")
     if is_from_0_2_0:
-        await flow.runs.api.pool.execute("UPDATE job_histories SET successor_id = NULL")
+        await flow.runs.api.pool.execute(f"{FORGET_MARKS}, successor_id = NULL")
+        await convert_old_rows(database)
     flow.id = first
 
     assert_problem(await flow.post("rerun", from_step="charge"), 409, "run.has_successor")
@@ -118,13 +123,15 @@ async def test_results_and_items_expire_with_the_last_rerun(flow: Flow) -> None:
 
 @pytest.mark.parametrize("is_rerun_open", [False, True])
 async def test_jobs_that_an_earlier_version_has_deleted_are_not_read_as_empty(
-    flow: Flow, is_rerun_open: bool
+    flow: Flow, database: Database, is_rerun_open: bool
 ) -> None:
     await fail_to_bill(flow)
+    await flow.runs.api.pool.execute(FORGET_MARKS)
     if is_rerun_open:
         await flow.rerun(failed=True)
 
     await flow.runs.api.pool.execute("DELETE FROM jobs WHERE spec ->> 'element' = '500'")
+    await convert_old_rows(database)
 
     if is_rerun_open:
         with pytest.raises(Exception, match="past their retention period"):
