@@ -5,9 +5,9 @@ from contextlib import contextmanager
 
 from pydantic import ValidationError
 
-from runlane.core.errors import Invalid
+from runlane.core.errors import Conflict, Invalid
 from runlane_sdk._values.validation import to_invalid_input
-from runlane_sdk.errors import InvalidInput
+from runlane_sdk.errors import ApiError, InvalidInput
 
 
 def to_invalid(error: ValidationError, subject: str, code: str, model: object = None) -> Invalid:
@@ -23,3 +23,13 @@ def raising_invalid() -> Iterator[None]:
         yield
     except InvalidInput as error:
         raise Invalid(error.detail, code=error.code, fields=error.fields) from None
+
+
+@contextmanager
+def raising_refused() -> Iterator[None]:
+    """Raise a refusal of `runlane_sdk._engine` as `Conflict` or `Invalid`, according to its status."""
+    try:
+        yield
+    except ApiError as error:
+        refused = Conflict if error.status == Conflict.status else Invalid
+        raise refused(error.detail, code=error.code, fields=error.fields) from None

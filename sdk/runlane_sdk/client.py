@@ -115,6 +115,8 @@ class Queue(Protocol):
 class ServerStandIn(Queue, Protocol):
     """What `Client` needs from the test runner."""
 
+    is_outside_task: bool
+
     def enqueue_items(
         self, kind: WorkHandler[Any] | str, payloads: Sequence[object], **options: Unpack[EnqueueOptions]
     ) -> "list[ItemHandle[Any]]": ...
@@ -246,10 +248,11 @@ class Client(RestClient):
         Raises `ApiError` if it fails, and `NotConfigured` in a task whose client has no key of its own.
         """
         if self._is_default and QUEUE_OVERRIDES:
-            with suppress(RuntimeError):  # A test's task has no more rights than a worker's.
-                current_context()
-                raise NotConfigured(NO_TASK_CREDENTIALS)
             api = QUEUE_OVERRIDES[-1]
+            if not api.is_outside_task:
+                with suppress(RuntimeError):  # A test's task has no more rights than a worker's.
+                    current_context()
+                    raise NotConfigured(NO_TASK_CREDENTIALS)
             if answer := api.answer(method, path, options.get("json") or {}, options.get("params") or {}):
                 return dict(answer)
         return super().request(method, path, idempotent=idempotent, **options)

@@ -2,7 +2,7 @@
 
 import asyncio
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Generic, Protocol, TypeVar, cast
@@ -146,7 +146,8 @@ class RunHandle:
     Methods accept a step either as a `StepRef` or by name. A failed request raises `ApiError`.
 
     If the workflow repeats, the handle follows it from run to run and returns the last run's results. The
-    exceptions are `approve` and `refuse`, which act on the handle's own run, so call them on `latest()`.
+    exceptions are `approve`, `refuse`, `cancel_step`, `rerun` and `settle`, which act on the handle's own
+    run, so call them on `latest()`.
 
     Attributes:
         id: The run's ID.
@@ -192,6 +193,82 @@ class RunHandle:
                 raise
             return CancelOutcome.TOO_LATE
         return CancelOutcome(str(answer["outcome"]))
+
+    def cancel_step(self, step: StepRef[object] | str, reason: str | None = None) -> None:
+        """Cancel one `step`, and record the `reason`. The steps that depend on it are skipped.
+
+        Other branches continue, unless the workflow has compensations or a pivot. Unlike `cancel`, this also
+        stops a cleanup step, and a run that has passed a pivot.
+
+        Raises:
+            ApiError: The step or the run has already ended (`step.closed`, `run.closed`).
+        """
+        self.client.post(self._path(step, "cancel"), {"reason": reason}, idempotent=True)
+
+    def rerun(
+        self,
+        from_step: StepRef[object] | str | None = None,
+        *,
+        failed: bool = False,
+        pivots: Sequence[StepRef[object] | str] = (),
+        confirmed: bool = False,
+        reason: str | None = None,
+    ) -> "RunHandle":
+        """Start a new run that repeats this finished run, and return its handle.
+
+        By default, it repeats every step. While a compensation is pending, a rerun executes only that.
+
+        Args:
+            from_step: Repeat this step and the steps that depend on it, or run this pending compensation.
+            failed: Repeat the failed, cancelled and compensated steps, and the steps that depend on them.
+            pivots: The irreversible steps to repeat although they have taken effect.
+            confirmed: Whether to rerun although the run's key has a newer run.
+            reason: Recorded in the audit log.
+
+        Raises:
+            ApiError: The run is unfinished (`run.open`), has been rerun (`run.has_successor`), is a child
+                (`run.is_child`), or is not the last of its chain (`run.has_next`).
+            ApiError: The rerun could double an effect (`run.not_undone`, `run.past_pivot`, `run.has_newer`).
+        """
+        body: dict[str, object] = {
+            "from_step": None if from_step is None else get_step_id(from_step, self.workflow),
+            "failed": failed,
+            "pivots": [get_step_id(step, self.workflow) for step in pivots],
+            "confirmed": confirmed,
+            "reason": reason,
+        }
+        started = self.client.post(f"/v1/runs/{self.id}/rerun", body, idempotent=True)
+        return replace(self, id=UUID(str(started["run_id"])))
+
+    def settle(
+        self,
+        step: StepRef[object] | str,
+        reason: str,
+        *,
+        took_effect: bool | None = None,
+        result: object = None,
+        job: UUID | str | None = None,
+    ) -> None:
+        """Mark a pending compensation as resolved, or record the unknown outcome of a pivot.
+
+        Args:
+            step: The compensation or the pivot, in a finished run.
+            reason: Why nothing is left to compensate, or what you have found out.
+            took_effect: For a pivot, whether it has had its effect.
+            result: If it has, the value that later steps get from it.
+            job: For a pivot with several unknown jobs, the ID of the job that you have checked.
+
+        Raises:
+            ApiError: The step has nothing to settle (`step.not_owed`, `step.outcome_known`), or a pivot needs
+                `took_effect` or `job` (`step.outcome`).
+        """
+        body = {
+            "reason": reason,
+            "took_effect": took_effect,
+            "result": dump_undeclared(result, "value"),
+            "job": job and str(job),
+        }
+        self.client.post(self._path(step, "settle"), body)
 
     def send(self, step: ReceiveRef[T] | str, value: T, *, key: str | None = None) -> None:
         """Send a signal to a `receive` step. Sending the same value again has no effect.
@@ -279,6 +356,36 @@ class RunHandle:
     async def acancel(self, reason: str | None = None) -> CancelOutcome:
         """The async form of `cancel`."""
         return await asyncio.to_thread(self.cancel, reason)
+
+    async def acancel_step(self, step: StepRef[object] | str, reason: str | None = None) -> None:
+        """The async form of `cancel_step`."""
+        await asyncio.to_thread(self.cancel_step, step, reason)
+
+    async def arerun(
+        self,
+        from_step: StepRef[object] | str | None = None,
+        *,
+        failed: bool = False,
+        pivots: Sequence[StepRef[object] | str] = (),
+        confirmed: bool = False,
+        reason: str | None = None,
+    ) -> "RunHandle":
+        """The async form of `rerun`."""
+        return await asyncio.to_thread(
+            self.rerun, from_step, failed=failed, pivots=pivots, confirmed=confirmed, reason=reason
+        )
+
+    async def asettle(
+        self,
+        step: StepRef[object] | str,
+        reason: str,
+        *,
+        took_effect: bool | None = None,
+        result: object = None,
+        job: UUID | str | None = None,
+    ) -> None:
+        """The async form of `settle`."""
+        await asyncio.to_thread(self.settle, step, reason, took_effect=took_effect, result=result, job=job)
 
     async def asend(self, step: ReceiveRef[T] | str, value: T, *, key: str | None = None) -> None:
         """The async form of `send`."""

@@ -52,6 +52,7 @@ from api.runs.reruns import RerunResponder
 from api.runs.schemas import RerunRun, RunDetail
 from api.schemas import ReasonRequest
 from runlane.core import names
+from runlane.core.validation import raising_refused
 from runlane.inventory import history
 from runlane.inventory.lists import counts
 from runlane.inventory.lists.finding_groups import count_findings
@@ -60,7 +61,6 @@ from runlane.registry.definitions.service import find_definition
 from runlane.registry.inspection.outcome import RunOutcome, get_run_outcome, summarize_error
 from runlane.registry.inspection.queries import Run, find_repeating_step, get_definition_source
 from runlane.registry.inspection.timeline import Phase
-from runlane.registry.lifecycle.rerun_plans import plan_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus
 from runlane.registry.runs.reuse import find_newer_run
 from runlane.registry.runs.run_states import load_state, load_steps
@@ -68,6 +68,7 @@ from runlane.registry.scans.imports import get_import
 from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk._engine.cancellation import plan_cancellation
+from runlane_sdk._engine.rerun_plans import plan_rerun
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
 from runlane_sdk.outcomes import CancelOutcome
 
@@ -407,7 +408,8 @@ async def _build_rerun_form(context: Context, run: RunDetail, text: str, choice:
 async def rerun_failed_steps(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     graph = await load_steps(context.access.conn, run.id)
-    plan = plan_rerun(graph, failed=True, pivots=[step.step_id for step in graph if step.is_pivot])
+    with raising_refused():
+        plan = plan_rerun(graph, failed=True, pivots=[step.step_id for step in graph if step.is_pivot])
     repeated = plan.repeated.difference(() if plan.only_undoes else run.held_undos)
     steps = ", ".join(step.step_id for step in run.steps if step.step_id in repeated)
     text = f"Start a new run of “{run.name}” that repeats {steps}. Any other steps keep their outcomes."

@@ -17,10 +17,10 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, STEP_KEYS
 from runlane.registry.inspection.outcome import REASON_DESCRIPTIONS
-from runlane.registry.jobs.workflow_jobs import TASK_FAILED
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.scan_jobs.finalization import FinalizedAttempt
+from runlane_sdk._engine.job_specs import TASK_FAILED
 from runlane_sdk._engine.step_graph import Step
 
 RETRIED: Final = "retried"

@@ -22,25 +22,14 @@ from runlane.db.crud import require_found
 from runlane.db.lookups import lookup_sql
 from runlane.inventory.findings.silence import describe_silence, list_silent_targets
 from runlane.registry.jobs.elements import element_sql, name_element
-from runlane.registry.jobs.workflow_jobs import (
-    NO_TIME,
-    NOT_APPROVED,
-    NOT_FIXED,
-    NOT_RECEIVED,
-    REFUSED,
-    TASK_FAILED,
-)
+from runlane.registry.jobs.workflow_jobs import NO_TIME, NOT_APPROVED, NOT_FIXED, NOT_RECEIVED, REFUSED
 from runlane.registry.lifecycle.guards import is_optional_sql, is_rerun
 from runlane.registry.lifecycle.states import (
-    NO_ELEMENT,
-    NO_LIST,
     NO_WORKER,
     OUT_OF_SCOPE,
-    OUTCOME_UNKNOWN,
     QUARANTINED,
     RATE_UNSUPPORTED,
     RUNS,
-    TASK_SKIPPED,
     JobStatus,
     RunStatus,
     StepStatus,
@@ -54,6 +43,7 @@ from runlane.scanning.tools import Category, FanOut
 from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
 from runlane.scanning.tools.portlists import MAX_PORT, MalformedPorts, parse_ports
 from runlane_sdk._engine import linked_runs
+from runlane_sdk._engine.job_specs import NO_ELEMENT, NO_LIST, OUTCOME_UNKNOWN, TASK_FAILED, TASK_SKIPPED
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition
 
 MAX_SUBJECTS: Final = 20

@@ -140,11 +140,10 @@ async def copy_outcomes(
         outcome = await _load_outcome(conn, child, effects)
         if outcome.may_have_effect:
             await mark_unknown_outcome(conn, job_id)
-        reason, error = outcome.describe(is_called_off=is_called_off)
-        if step.is_cancelling and reason == linked_runs.CHILD_CANCELLED:
-            result.to_cancel.append(job_id)
+        if ending := outcome.decide_job_end(step, is_called_off=is_called_off):
+            endings.append(JobEnding(job_id, *ending))
         else:
-            endings.append(JobEnding(job_id, reason, error))
+            result.to_cancel.append(job_id)
     await end_jobs(conn, endings)
     return result
 
@@ -166,5 +165,7 @@ async def _load_outcome(conn: Connection, child: Record, effects: Record) -> Chi
         error=error,
         owed_undos=child["owed_undos"],
         is_past_pivot=effects["is_past_pivot"] or bool(child["unknown_pivots"]),
-        has_standing_effect=child["iteration"] > 1 or (effects["has_effect"] and not effects["is_saga"]),
+        iteration=child["iteration"],
+        has_effect=effects["has_effect"],
+        is_saga=effects["is_saga"],
     )

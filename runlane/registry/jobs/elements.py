@@ -8,11 +8,9 @@ An element's job has its position as its subject's id, and is therefore listed i
 idempotency key goes by its value instead, because a rerun may get the list in another order.
 """
 
-import hashlib
-from collections import Counter
 from contextlib import suppress
 from typing import Any, Final
-from uuid import UUID, uuid5
+from uuid import UUID
 
 import orjson
 
@@ -20,9 +18,10 @@ from runlane.core.redaction.scrub import scrub
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.registry.lifecycle.guards import is_rerun, lacks_jobs_sql
 from runlane.registry.lifecycle.new_jobs import Subject
-from runlane.registry.lifecycle.states import NO_ELEMENT, NO_LIST, JobStatus, StepStatus
+from runlane.registry.lifecycle.states import JobStatus, StepStatus
 from runlane.work.model import keep_floats
 from runlane_sdk._engine.arguments import get_input_key
+from runlane_sdk._engine.job_specs import FIRST_SUBJECT, NO_ELEMENT, NO_LIST, derive_key, identify_elements
 from runlane_sdk._values.snapshots import describe_elements
 from runlane_sdk._values.untyped import add_tags, as_plain_json, list_members
 
@@ -52,7 +51,6 @@ ORDER BY subject_id LIMIT $5
 MAX_NAME_CHARS: Final = 80
 _MAX_LOADED_CHARS: Final = 2_000
 
-FIRST_SUBJECT: Final = UUID(int=1)
 _NO_RECORDS: Final = dict.fromkeys(("target_id", "asset_id", "service_id", "network_id"))
 
 
@@ -105,7 +103,7 @@ def _build_chunk(
     elements: list[Any], snapshot: str | None, after: UUID, limit: int
 ) -> tuple[list[Subject], bool]:
     end = min(after.int + limit, len(elements))
-    identities = _identify(elements[:end])
+    identities = identify_elements(map(encode_json, elements[:end]))
     specs = describe_elements(elements, snapshot)
     subjects = [
         build_subject(UUID(int=at + 1), position=at + 1, identity=identities[at], **specs[at])
@@ -114,21 +112,10 @@ def _build_chunk(
     return subjects, end == len(elements)
 
 
-def _identify(elements: list[Any]) -> list[str]:
-    """Name each element by its value, and number those that are equal."""
-    seen = Counter[str]()
-    identities = []
-    for element in elements:
-        digest = hashlib.blake2s(encode_json(element).encode(), digest_size=12).hexdigest()
-        seen[digest] += 1
-        identities.append(f"{digest}/{seen[digest]}")
-    return identities
-
-
-def derive_key(seed: UUID, job: Record) -> str:
+def derive_job_key(seed: UUID, job: Record) -> str:
     """Return the idempotency key of a row of `jobs`. `seed` is its step's `key_seed`, or its run's id."""
     identity = "" if job["subject_id"] == job["run_id"] else job["spec"].get("identity", job["subject_id"])
-    return str(uuid5(seed, f"{job['step_id']}/{identity}"))
+    return derive_key(seed, job["step_id"], str(identity))
 
 
 def build_subject(subject_id: UUID, **spec: object) -> Subject:

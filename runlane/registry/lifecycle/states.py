@@ -138,17 +138,6 @@ RATE_UNSUPPORTED: Final = "rate_unsupported"
 OUT_OF_SCOPE: Final = "out_of_scope"
 """The skip reason of a job whose host or port is excluded or not allowed."""
 
-TASK_SKIPPED: Final = "task_skipped"
-"""The skip reason of a job whose task raised `Skip`."""
-
-NO_ELEMENT: Final = "no_element"
-"""The skip reason of a job of `for_each: STEP` for which that step has no result."""
-
-NO_LIST: Final = "no_list"
-"""The failure reason of the only job of `for_each: STEP`, if that step's result is not a list."""
-
-OUTCOME_UNKNOWN: Final = "outcome_unknown"
-"""The failure reason of an undo's job that did not run, because the outcome of its step is unknown."""
 
 CHARGED_OUTCOMES: Final = frozenset({Outcome.TOOL_FAILED, Outcome.TIMED_OUT, Outcome.MERGE_FAILED})
 """Outcomes that count against the retry budget."""

@@ -12,9 +12,9 @@ from sqlalchemy import func, select, update
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, StepIdentity, record_audit
-from runlane.core.errors import Conflict, Invalid
+from runlane.core.validation import raising_refused
 from runlane.db import query
-from runlane.db.connection import Connection, Record
+from runlane.db.connection import Connection
 from runlane.db.tables import job_histories, jobs, run_steps
 from runlane.registry.jobs.workflow_jobs import RECORDED, JobEnding, end_jobs
 from runlane.registry.lifecycle.events import job_created_event
@@ -25,9 +25,8 @@ from runlane.registry.runs.lookups import is_step, lock_run, lock_step, read_job
 from runlane.registry.runs.received_values import encode_value
 from runlane.registry.runs.rerun import CopyOptions, copy_jobs
 from runlane.registry.runs.run_states import load_steps
+from runlane_sdk._engine.reruns import check_settlement, require_settleable, select_element
 from runlane_sdk._engine.step_graph import LooseEnds, find_loose_ends
-
-_MAX_LISTED_JOBS: Final = 5
 
 # By element, the jobs of all runs that have tried it, newest first.
 _UNKNOWN_JOBS: Final = f"""
@@ -71,16 +70,10 @@ async def settle_step(
     """
     run = await lock_run(conn, ref.workspace_id, ref.run_id)
     await lock_step(conn, run, ref.step_id)
-    if run.status not in RUNS.terminal:
-        detail = (
-            f"Run '{run.id}' has not ended. Wait for it, or stop the step first with "
-            f"`runlane run step cancel {run.id} {ref.step_id}`."
-        )
-        raise Conflict(detail, code="run.open")
-    if run.successor_id:
-        detail = f"Run '{run.id}' has been rerun. Settle the step in its successor '{run.successor_id}'."
-        raise Conflict(detail, code="run.has_successor")
-    _check_request(ref, find_loose_ends(await load_steps(conn, run.id)), outcome)
+    with raising_refused():
+        require_settleable(run.id, ref.step_id, run.successor_id, has_ended=run.status in RUNS.terminal)
+        loose = find_loose_ends(await load_steps(conn, run.id))
+        check_settlement(ref.step_id, loose, has_outcome=outcome is not None)
     author = audit.name
     finding = None
     if outcome:
@@ -101,34 +94,16 @@ async def settle_step(
     return left
 
 
-def _check_request(ref: StepIdentity, loose: LooseEnds, outcome: PivotOutcome | None) -> None:
-    if outcome and ref.step_id not in loose.unknown_pivots:
-        others = ", ".join(loose.unknown_pivots) or "none"
-        detail = f"Step '{ref.step_id}' is not a pivot with an unknown outcome. The run has: {others}."
-        raise Conflict(detail, code="step.outcome_known")
-    if not outcome and ref.step_id in loose.unknown_pivots:
-        detail = (
-            f"Step '{ref.step_id}' is a pivot (an irreversible step). Record its outcome with "
-            "`--took-effect` or `--no-effect`."
-        )
-        raise Invalid(detail, code="step.outcome", fields={"took_effect": detail})
-    if not outcome and ref.step_id not in loose.owed_undos:
-        owed = ", ".join(loose.owed_undos) or "nothing"
-        raise Conflict(
-            f"Step '{ref.step_id}' is not a pending compensation. Pending in this run: {owed}.",
-            code="step.not_owed",
-        )
-
-
 async def _record_outcome(conn: Connection, ref: StepIdentity, outcome: PivotOutcome) -> None:
     unknown = await conn.fetch(_UNKNOWN_JOBS, ref.workspace_id, ref.run_id, ref.step_id)
-    element = _select_element(ref, unknown, outcome.job_id)
+    with raising_refused():
+        job_ids = select_element(ref.step_id, [row["ids"] for row in unknown], outcome.job_id)
     if not outcome.took_effect:
-        known = update(jobs).where(query.any_of(jobs.c.id, element["ids"])).values(is_outcome_unknown=False)
+        known = update(jobs).where(query.any_of(jobs.c.id, job_ids)).values(is_outcome_unknown=False)
         await query.execute(conn, known)
         return
     # A finished job is never reopened, so a completed copy takes its place. A rerun keeps that copy.
-    job = await read_job(conn, ref.workspace_id, element["ids"][0])
+    job = await read_job(conn, ref.workspace_id, job_ids[0])
     generation = select(func.max(jobs.c.generation) + 1).filter_by(
         run_id=job.run_id, step_id=job.step_id, subject_id=job.subject_id
     )
@@ -137,15 +112,3 @@ async def _record_outcome(conn: Connection, ref: StepIdentity, outcome: PivotOut
     await outbox.insert(conn, [job_created_event(copy_id, job.run_id, asdict(job))])
     await end_jobs(conn, [JobEnding(copy_id, result=encode_value(ref, outcome.result))])
     await conn.execute(_RESUME, ref.run_id, ref.step_id, job.run_id)
-
-
-def _select_element(ref: StepIdentity, unknown: list[Record], job_id: UUID | None) -> Record:
-    matches = [element for element in unknown if job_id is None or job_id in element["ids"]]
-    if len(matches) != 1:
-        listed = ", ".join(str(element["ids"][0]) for element in unknown[:_MAX_LISTED_JOBS])
-        detail = (
-            f"Step '{ref.step_id}' has an unknown outcome in {len(unknown)} of its jobs. Name one of them "
-            f"with `--job`, such as: {listed}."
-        )
-        raise Invalid(detail, code="step.outcome", fields={"job": detail})
-    return matches[0]

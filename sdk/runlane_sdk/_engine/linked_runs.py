@@ -109,8 +109,10 @@ class ChildOutcome:
     """These two belong to a failed job of `failed_step`."""
     owed_undos: Sequence[str]
     is_past_pivot: bool
-    has_standing_effect: bool
-    """Whether earlier runs of its chain have completed, or it has run a task and has no undos of its own."""
+    iteration: int
+    has_effect: bool
+    """Whether a task or child of it, or of an earlier run of its chain, may have had an effect."""
+    is_saga: bool
 
     @property
     def is_unsettled(self) -> bool:
@@ -124,10 +126,10 @@ class ChildOutcome:
         An owed undo does not count. It stays the child's debt, so its parent's undo would take the same
         effect back a second time.
         """
-        return self.is_past_pivot or self.has_standing_effect
+        return self.is_past_pivot or self.iteration > 1 or (self.has_effect and not self.is_saga)
 
-    def describe(self, *, is_called_off: bool) -> tuple[str, str]:
-        """Return the reason and the error with which its job ends."""
+    def decide_job_end(self, step: Step, *, is_called_off: bool) -> tuple[str, str] | None:
+        """Return the reason and the error with which its job ends, or None if it is cancelled."""
         cause = f"Step {self.failed_step} failed: {self.error}" if self.failed_step else ""
         if self.is_unsettled:
             state = "has a child of its own that needs manual action"
@@ -141,7 +143,7 @@ class ChildOutcome:
         if self.is_cancelled and is_called_off:
             return CALLED_OFF, "The child workflow was no longer needed."
         if self.is_cancelled:
-            return CHILD_CANCELLED, "The child workflow was cancelled."
+            return None if step.is_cancelling else (CHILD_CANCELLED, "The child workflow was cancelled.")
         return (
             self.reason if self.reason in _PASSED_ON_REASONS else CHILD_FAILED,
             cause or "The child failed.",

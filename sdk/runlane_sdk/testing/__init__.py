@@ -6,6 +6,7 @@ import json
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from contextvars import copy_context
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
@@ -41,8 +42,11 @@ from runlane_sdk.runner.step_payloads import read_step_payload
 from runlane_sdk.runs import ChildRef, RunHandle, StepRef, get_step_id
 from runlane_sdk.steps import GET_JOB_RESULTS, GET_STEP, JobResult, Step, StepTask
 from runlane_sdk.testing._api import InlineApi, read_definition
-from runlane_sdk.testing._runs import Fault, StepKey, get_handler
+from runlane_sdk.testing._runs import get_handler
 from runlane_sdk.testing._snoozes import InlineSnoozes
+from runlane_sdk.testing._store import RunStore
+from runlane_sdk.testing._tasks import Fault, StepKey, TaskRunner
+from runlane_sdk.testing._waits import end_retest
 from runlane_sdk.workflows import Workflow
 
 RetestResult = Literal["fixed", "present", "not_seen", "not_checked"]
@@ -125,6 +129,9 @@ class InlineQueue:
     belongs to a repeating workflow, lasts until you call `advance_time` or `time_out`. A repeating workflow
     that exceeds its `burst` raises `PermanentError`.
 
+    A `RunHandle` cancels, reruns and settles runs as it does on a server. To do so while a step is executing,
+    use `outside_task`.
+
     Attributes:
         attempts: A `RecordedAttempt` for each successful call, in order.
         inventory: Add the `Host`, `Service` and `Finding` objects that fan-out steps should iterate over.
@@ -137,7 +144,10 @@ class InlineQueue:
         self.stubbed_results: dict[StepKey, object] = {}
         self.is_time_frozen = False
         self._frozen_at = datetime.now(UTC)
-        self.api = InlineApi(self)
+        self.is_outside_task = False
+        self._runs = RunStore(self)
+        self._tasks = TaskRunner(self, self._runs)
+        self._api = InlineApi(self._runs, self._tasks.run_next)
         self._items: dict[UUID, WorkItem] = {}
         self._keys: dict[str, UUID] = {}
         self._follow_ups: deque[Sequence[FollowUp]] = deque()  # One entry per attempt.
@@ -168,7 +178,7 @@ class InlineQueue:
         Import its tasks first. A definition that a server would refuse raises `InvalidInput`.
         """
         definition = read_definition(source)
-        self.api.definitions[definition.name] = definition
+        self._runs.definitions[definition.name] = definition
 
     def fail(
         self,
@@ -227,14 +237,47 @@ class InlineQueue:
         end = self.now + (parse_duration(duration) if isinstance(duration, str) else duration)
         if end < self.now:
             raise InvalidInput(f"The clock cannot go back by {duration}. Pass a positive duration.")
-        while deadlines := [(*found, run) for run in self.api.open_runs if (found := run.find_deadline())]:
-            time, step_id, run = min(deadlines, key=lambda each: each[0])
-            if time > end:
-                break
+        while (found := self._api.find_deadline()) and found[0] <= end:
+            time, run, step = found
             self._frozen_at = max(time, self.now)
-            run.expire(step_id)
-            self.api.advance()
-        self._frozen_at = end
+            self._api.expire(run, step)
+            self._api.advance()
+        self._frozen_at = max(end, self.now)  # A step may have moved the clock further.
+
+    @contextmanager
+    def outside_task(self) -> Iterator[RunHandle]:
+        """Act as a user while a step is executing, and get a handle to that step's run.
+
+        Use it in the step's function, or in a fake that the step calls. Within the block, `Client()` and
+        handles work as they do in the test itself, whereas a task may not control runs.
+
+        ```python
+        def fake_carrier(order):
+            with runlane_queue.outside_task() as run:
+                run.cancel()  # Or runlane_queue.time_out(run).
+            return "Parcel 8"
+        ```
+
+        The step counts as started. Until it returns, no other step of its run, parent or children executes.
+
+        Raises:
+            InvalidInput: No step is executing (`step.none`).
+        """
+        if not self._tasks.executing:
+            detail = "No step is executing. Use outside_task() in a step, or in a fake that a step calls."
+            raise InvalidInput(detail, code="step.none")
+        run = self._tasks.executing[-1].run
+        with self._acting(is_outside_task=True):
+            yield RunHandle(run.id, workflow=run.name)
+
+    @contextmanager
+    def _acting(self, *, is_outside_task: bool) -> Iterator[None]:
+        before = self.is_outside_task
+        self.is_outside_task = is_outside_task
+        try:
+            yield
+        finally:
+            self.is_outside_task = before
 
     def time_out(self, run: RunHandle | Run, step: StepRef[object] | str | None = None) -> None:
         """Make a wait, an approval or a `receive` step reach its deadline now. Omit `step` for the whole run.
@@ -242,17 +285,17 @@ class InlineQueue:
         For a child step, the unfinished child workflows time out. For a repeating workflow, this applies to
         the latest run.
         """
-        found = self.api.get_run(run.id).latest
-        found.time_out(get_step_id(step, found.name) if step else None)
-        self.api.advance()
+        found = self._runs.get_run(run.id).latest
+        self._api.time_out(found, found.get_step(get_step_id(step, found.name)) if step else None)
+        self._api.advance()
 
     def end_retest(self, run: RunHandle | Run, step: StepRef[object] | str, result: RetestResult) -> None:
         """End the retest that a `step` of a `run` waits for. Any `result` but `fixed` fails the step."""
         if result not in get_args(RetestResult):
             raise InvalidInput(f"Unknown result {result!r}. Use one of: {', '.join(get_args(RetestResult))}.")
-        found = self.api.get_run(run.id)
-        found.end_retest(get_step_id(step, found.name), result)
-        found.advance()
+        found = self._runs.get_run(run.id)
+        end_retest(found.get_step(get_step_id(step, found.name)), result)
+        self._api.advance()
 
     def list_inventory(self, name: str) -> list[dict[str, Any]]:
         """Return each `host`, `service` or `finding` in `inventory` as JSON values."""
@@ -262,11 +305,11 @@ class InlineQueue:
 
     def answer(self, method: str, path: str, body: Mapping[str, Any], query: Mapping[str, Any]) -> Any:
         """Return the JSON response to a request of `Client`, or None if that needs a server."""
-        return self.api.answer(method, path, body, query)
+        return self._api.answer(method, path, body, query)
 
     def find_cause(self, run_id: UUID) -> BaseException | None:
         """Return the exception with which the first step of a run failed."""
-        run = self.api.runs.get(str(run_id))
+        run = self._runs.runs.get(str(run_id))
         return run.exception if run else None
 
     def run_attempt(
@@ -428,7 +471,7 @@ class InlineQueue:
     def _run(
         self, handler: WorkHandler[Any], context: HandlerContext[Any], encode: Callable[[object], str]
     ) -> str:
-        with use_context(context), attempt_hooks(self._wait):
+        with self._acting(is_outside_task=False), use_context(context), attempt_hooks(self._wait):
             value = handler.run(context)
             return encode(self._wait(value) if inspect.isawaitable(value) else value)
 
@@ -445,6 +488,14 @@ class InlineQueue:
 
     def cancel_item(self, item_id: UUID) -> bool:
         return False
+
+    def _check_named_steps(self) -> None:
+        runs = self._runs.runs.values()
+        for workflow, step_id in (*self.faults, *self.stubbed_results):
+            if not any(workflow in (None, run.name) and step_id in run.steps for run in runs):
+                pytest.fail(
+                    f"No run of this test has the step {step_id!r}. Correct it in fail() or stub_result()."
+                )
 
 
 def _get_key(step: StepRef[object] | str) -> StepKey:
@@ -486,8 +537,4 @@ def runlane_queue(runlane_event_loop: asyncio.AbstractEventLoop) -> Iterator[Inl
     yield queue
     QUEUE_OVERRIDES.remove(queue)
     run_hooks("stop", wait)
-    for workflow, step_id in (*queue.faults, *queue.stubbed_results):
-        if not queue.api.has_step(workflow, step_id):
-            pytest.fail(
-                f"No run of this test has the step {step_id!r}. Correct it in fail() or stub_result()."
-            )
+    queue._check_named_steps()

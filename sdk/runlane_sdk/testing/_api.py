@@ -1,27 +1,38 @@
-"""Answers the requests that `Client` makes about runs, in a test without a server."""
+"""The engine of a test without a server. It answers the requests of `Client`, and lets runs go on.
+
+Like the server, it only loads values, asks the pure rules in `runlane_sdk._engine`, and applies their plans.
+"""
 
 import json
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, replace
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from runlane_sdk._engine import linked_runs
 from runlane_sdk._engine.definitions.children import check_children, list_called
 from runlane_sdk._engine.definitions.environment import Environment
 from runlane_sdk._engine.definitions.inputs import check_input_size
 from runlane_sdk._engine.definitions.model import Definition, check_key, check_options_size
 from runlane_sdk._engine.definitions.parser import parse_definition
 from runlane_sdk._engine.input_types import InputValidation
-from runlane_sdk._engine.linked_runs import PassedInput
-from runlane_sdk._engine.run_keys import INPUT_DIFFERS, describe_other_input, digest_input
+from runlane_sdk._engine.refusals import build_invalid
+from runlane_sdk._engine.reruns import RerunRequest
+from runlane_sdk._engine.run_state import StopRequest
+from runlane_sdk._engine.step_graph import WorkflowTool
 from runlane_sdk._values.codec import to_json
 from runlane_sdk._values.json_limits import MAX_REQUEST_BYTES, check_complexity
 from runlane_sdk._values.round_trip import store
-from runlane_sdk.errors import ApiError, InvalidInput, PermanentError
-from runlane_sdk.testing._runs import InlineRun, RunHost
-from runlane_sdk.workflows import DECLARED
+from runlane_sdk._values.untyped import add_tags
+from runlane_sdk.errors import ApiError, InvalidInput
+from runlane_sdk.testing._advance import advance_run
+from runlane_sdk.testing._children import list_open_children
+from runlane_sdk.testing._reruns import rerun_run, settle_step
+from runlane_sdk.testing._runs import TIMEOUT, InlineRun, InlineStep, Job, Program, RunLinks, Stop
+from runlane_sdk.testing._stops import cancel_job, cancel_step, require_in_time, stop_run
+from runlane_sdk.testing._store import RunStore
+from runlane_sdk.testing._waits import decide_approval, send_value, time_out_step
 
 
 def read_definition(source: Path | str | Mapping[str, Any]) -> Definition:
@@ -58,126 +69,204 @@ def _check_request(body: Mapping[str, Any]) -> None:
         raise ApiError(str(error), status=422, code="request.invalid") from None
 
 
-class InlineApi:
-    """The definitions and runs of one test."""
+def _check_settlement(body: Mapping[str, Any]) -> None:
+    if not body.get("reason", "").strip():
+        raise build_invalid("Give a reason.", "request.invalid", "reason")
+    took_effect = body.get("took_effect")
+    if (body.get("result") is not None and not took_effect) or (body.get("job") and took_effect is None):
+        detail = "`result` and `job` describe a pivot that took effect. Set `took_effect`."
+        raise build_invalid(detail, "request.invalid", "took_effect")
 
-    def __init__(self, queue: RunHost) -> None:
-        self.definitions: dict[str, Definition] = {}
-        self._queue = queue
-        self.runs: dict[str, InlineRun] = {}
-        self.open_runs: list[InlineRun] = []
+
+def _describe_run(run: InlineRun) -> dict[str, Any]:
+    """Return the fields of `GET /v1/runs/{run_id}` that a test can use."""
+    links = run.links
+    steps = [
+        {
+            "step_id": step.id,
+            "status": step.status.value,
+            "condition": step.definition.condition.value,
+            "for_each": step.definition.for_each,
+            "result": step.value,
+        }
+        for step in run.steps.values()
+    ]
+    return {
+        "id": run.id,
+        "name": run.name,
+        "status": run.status,
+        "key": run.key,
+        "input": run.program.input,
+        "cancellation": run.cancellation,
+        "rerun_of": run.earlier_runs[-1].id if run.earlier_runs else None,
+        "successor_id": run.successor and run.successor.id,
+        "parent_id": links.parent and links.parent.id,
+        "chain_id": links.chain and links.chain.id,
+        "iteration": links.iteration,
+        "previous_id": links.previous_id,
+        "next_id": run.next and run.next.id,
+        "unread_values": links.chain.count_unread() if links.chain else {},
+        **asdict(run.loose_ends),
+        "created_at": run.created_at,
+        "closed_at": run.closed_at,
+        "steps": steps,
+        "summary": None if run.is_open else {"causes": [{"text": text} for text in run.causes]},
+    }
+
+
+def _describe_job(job: Job) -> dict[str, Any]:
+    return {**dict(job.as_result()), "id": job.id, "child_id": job.child and job.child.id}
+
+
+class InlineApi:
+    """The engine. `run_task` executes one task of a run, if there is one, and returns whether it did."""
+
+    def __init__(self, runs: RunStore, run_task: Callable[[InlineRun], bool]) -> None:
+        self._runs = runs
+        self._run_task = run_task
 
     def advance(self) -> None:
-        """Execute all runs until each has ended or waits for the test."""
-        has_changed = True
-        while has_changed:
-            has_changed = False
-            for run in list(self.open_runs):
-                if run.is_advancing or run.has_ended:  # One of its tasks can make a request.
-                    continue
-                has_changed |= run.advance()
-                if run.status != "running":
-                    self.open_runs.remove(run)
-                    run.has_ended = has_changed = True
-                    self._continue_chain(run)
+        """Execute all runs, oldest first, until each has ended or waits for the test."""
+        while True:
+            before = self._measure_progress()
+            for run in list(self._runs.open_runs):
+                advance_run(self._runs, run)
+                while self._run_task(run):
+                    advance_run(self._runs, run)
+            # Advancing a run can start or stop its children, and its end matters to its parent.
+            if self._measure_progress() == before:
+                return
 
-    def _continue_chain(self, run: InlineRun) -> None:
-        chain = run.chain
-        repeat = run.definition.repeat
-        if not (chain and repeat and run.status == "completed" and (given := run.read_next_input())):
-            return
-        is_timeout = bool(run.expires_at and run.expires_at <= self._queue.now)
-        stop_reason = linked_runs.CHAIN_TIMED_OUT if is_timeout else chain.cancel_reason
-        if stop_reason is None and not run.has_waited and chain.burst_length >= repeat.burst:
-            detail = f"A server would pause {run.name!r} here. {linked_runs.describe_runaway(repeat.burst)}"
-            raise PermanentError(detail, code="run.runaway")
-        chain.burst_length = linked_runs.count_burst(chain.burst_length, has_waited=run.has_waited)
-        successor = self._add_run(run.definition, run.definition.prepare_start(given.values)[0], run.key)
-        successor.validation = given.validation
-        successor.parent = run.parent
-        successor.set_expiry(run.expires_at)
-        successor.chain = chain
-        successor.iteration = run.iteration + 1
-        chain.runs.append(successor)
-        if stop_reason is not None:
-            successor.cancel_unstarted(stop_reason, is_timeout=is_timeout)
+    def _measure_progress(self) -> list[object]:
+        return [
+            (run.id, run.cancellation, [(step.status, step.is_cancelling) for step in run.steps.values()])
+            for run in self._runs.open_runs
+        ]
 
-    def _add_run(self, definition: Definition, values: Mapping[str, object], key: str | None) -> InlineRun:
-        for earlier in self.open_runs if key else ():
-            if earlier.key == key:
-                detail = f"The open run '{earlier.id}' has the key {key!r}."
-                raise ApiError(detail, status=409, code="run.key_taken")
-        run = InlineRun(self._queue, definition, store(values), key, self._start_child)
-        self.runs[str(run.id)] = run
-        self.open_runs.append(run)
-        return run
+    def time_out(self, run: InlineRun, step: InlineStep | None) -> None:
+        """Let a run, a step or the children of a step reach their deadline now."""
+        now = self._runs.world.now
+        if step is None:
+            run.deadline = None
+            require_in_time(run, stop_run(self._runs, run, TIMEOUT))
+        elif step.uses(WorkflowTool.CHILD):
+            for child in list_open_children(step):
+                child.links = replace(child.links, expires_at=now)
+                self.expire(child, None)
+        elif step.definition.task:
+            detail = f"Step {step.id!r} runs a task. To simulate its timeout, use fail() with after_effect."
+            raise InvalidInput(detail, code="step.not_wait")
+        else:
+            time_out_step(step, now)
 
-    def _start_child(self, name: str, given: PassedInput) -> InlineRun:
-        definition = self._find_definition(name)
-        values, key = definition.prepare_start(given.values)
-        if key and definition.reuse and (same := self._find_reused(definition.as_json(), values, key)):
-            detail = f"Run '{same.id}' already has the key {key!r}, and is reused."
-            raise ApiError(detail, status=409, code="run.already_started")
-        child = self._add_run(definition, values, key)
-        child.validation = given.validation
-        return child
+    def find_deadline(self) -> tuple[datetime, InlineRun, InlineStep | None] | None:
+        """Return the next time at which a run expires or, if it is not None, its step."""
+        deadlines: list[tuple[datetime, InlineRun, InlineStep | None]] = []
+        for run in self._runs.open_runs:
+            if run.deadline:
+                deadlines.append((run.deadline, run, None))
+            deadlines += [(s.deadline, run, s) for s in run.steps.values() if s.deadline and s.is_open]
+        return min(deadlines, key=lambda each: each[0], default=None)
 
-    def _check_children(self, definition: Definition) -> None:
-        known: dict[str, Definition] = {}
-        wanted = list_called(definition)
-        while wanted:
-            name = wanted.pop()
-            known[name] = self._find_definition(name)
-            wanted |= list_called(known[name]) - known.keys()
-        check_children(definition, known)
-
-    def get_run(self, run_id: UUID | str) -> InlineRun:
-        if str(run_id) not in self.runs:
-            raise ApiError(f"This test has not started run {run_id}.", status=404, code="run.not_found")
-        return self.runs[str(run_id)]
-
-    def has_step(self, workflow: str | None, step_id: str) -> bool:
-        """Return whether a run of this workflow, or of any, has a step."""
-        return any(workflow in (None, run.name) and run.has_step(step_id) for run in self.runs.values())
+    def expire(self, run: InlineRun, step: InlineStep | None) -> None:
+        """Let a deadline pass. A run that it is too late to stop goes on."""
+        if step:
+            time_out_step(step, self._runs.world.now)
+        else:
+            run.deadline = None
+            stop_run(self._runs, run, TIMEOUT)
 
     def answer(self, method: str, path: str, body: Mapping[str, Any], query: Mapping[str, Any]) -> Any:
         """Return the response's JSON, or None for a request that needs a server."""
         _check_request(body)
-        answer = {}
-        match method, *path.split("/")[2:]:
-            case "POST", "runs":
-                run = self._start(body, reuse=None)
-            case "POST", "runs?reuse=true" | "runs?reuse=false" as route:
-                run = self._start(body, reuse=route.endswith("true"))
-            case "POST", "runs", run_id, "cancel":
-                run = self.get_run(run_id).latest
-                answer["outcome"] = run.cancel(body.get("reason")).value
-            case "POST", "runs", run_id, "steps", step_id, "send":
-                run = self.get_run(run_id).latest
-                run.send(step_id, body["value"], body.get("snapshot"), body.get("key"))
-            case "POST", "runs", run_id, "steps", step_id, "approve" | "refuse" as verb:
-                run = self.get_run(run_id)
-                run.decide(step_id, body.get("reason"), is_approved=verb == "approve")
-            case "GET", "runs" if query.keys() <= {"key", "limit"}:
-                runs = self._list(query.get("key"))[: query.get("limit")]
-                return {"items": [each.as_json() for each in runs], "next": None}
-            case "GET", "runs", run_id:
-                return self.get_run(run_id).as_json()
-            case "GET", "runs", run_id, "latest":
-                return self.get_run(run_id).latest.as_json()
-            case "GET", "runs", run_id, "steps", step_id, "results":
-                return {"items": self.get_run(run_id).list_jobs(step_id), "next": None}
-            case _:
-                return None
-        self.advance()
-        return {"run_id": run.id, **answer}
+        if method == "GET":
+            return self.read(path, query)
+        if method == "POST" and (response := self.change(path, body)):
+            self.advance()
+            return response
+        return None
 
-    def _list(self, key: str | None) -> list[InlineRun]:
-        return [run for run in reversed(self.runs.values()) if key in (None, run.key) and run is run.latest]
+    def read(self, path: str, query: Mapping[str, Any]) -> dict[str, Any] | None:
+        match path.split("/")[2:]:
+            case ["runs"] if query.keys() <= {"key", "limit"}:
+                runs = reversed(self._runs.runs.values())
+                found = [run for run in runs if query.get("key") in (None, run.key) and run is run.latest]
+                return {"items": list(map(_describe_run, found[: query.get("limit")])), "next": None}
+            case "runs", run_id:
+                return _describe_run(self._runs.get_run(run_id))
+            case "runs", run_id, "latest":
+                return _describe_run(self._runs.get_run(run_id).latest)
+            case "runs", run_id, "steps", step_id, "results":
+                jobs = self._runs.get_run(run_id).get_step(step_id).jobs
+                return {"items": list(map(_describe_job, jobs)), "next": None}
+        return None
+
+    def change(self, path: str, body: Mapping[str, Any]) -> dict[str, Any] | None:
+        """Answer a POST request. As on a server, the runs do not go on until they are advanced."""
+        match path.split("/")[2:]:
+            case ["runs"]:
+                return {"run_id": self._start(body, reuse=None).id}
+            case ["runs?reuse=true" | "runs?reuse=false" as route]:
+                return {"run_id": self._start(body, reuse=route.endswith("true")).id}
+            case "runs", run_id, "cancel":
+                run = self._runs.get_run(run_id).latest
+                plan = stop_run(self._runs, run, Stop(StopRequest.CANCEL, body.get("reason")))
+                require_in_time(run, plan)
+                named = {"finishing": list(plan.finishing), "clean_up": list(plan.clean_up)}
+                return {"run_id": run.id, "outcome": plan.outcome.value, **named}
+            case "runs", run_id, "rerun":
+                run = self._runs.get_run(run_id)
+                request = RerunRequest(
+                    from_step=body.get("from_step"),
+                    failed=body.get("failed", False),
+                    pivots=body.get("pivots", ()),
+                    is_confirmed=body.get("confirmed", False),
+                )
+                return {"run_id": rerun_run(self._runs, run, request, run.links).id}
+            case "runs", run_id, "steps", step_id, verb:
+                return self._change_step(self._runs.get_run(run_id), step_id, verb, body)
+            case "jobs", job_id, "cancel":
+                cancel_job(self._runs, self._get_job(job_id))
+                return {"job_id": job_id}
+        return None
+
+    def _change_step(
+        self, run: InlineRun, step_id: str, verb: str, body: Mapping[str, Any]
+    ) -> dict[str, Any] | None:
+        run = run.latest if verb == "send" else run
+        step = run.get_step(step_id)
+        response = {"run_id": run.id, "step_id": step_id}
+        match verb:
+            case "send":
+                is_new = send_value(run, step, body["value"], body.get("snapshot"), body.get("key"))
+                return response | {"changed": is_new}
+            case "approve" | "refuse":
+                decide_approval(step, body.get("reason"), is_approved=verb == "approve")
+                return response
+            case "cancel":
+                cancel_step(self._runs, run, step)
+                return response
+            case "settle":
+                _check_settlement(body)
+                job_id = UUID(str(body["job"])) if body.get("job") else None
+                result = store(add_tags(body.get("result")))
+                settle_step(run, step, took_effect=body.get("took_effect"), result=result, job_id=job_id)
+                return response | asdict(run.loose_ends)
+        return None
+
+    def _get_job(self, job_id: str) -> Job:
+        steps = (step for run in self._runs.runs.values() for step in run.steps.values())
+        for job in (job for step in steps for job in step.jobs if str(job.id) == job_id):
+            return job
+        raise ApiError(f"This test has no job {job_id}.", status=404, code="job.not_found")
 
     def _start(self, body: Mapping[str, Any], *, reuse: bool | None) -> InlineRun:
+        source = body["definition"]
         try:
-            definition = _override_options(self._find_definition(body["definition"]), body.get("config", {}))
+            definition = (
+                self._runs.get_definition(source) if isinstance(source, str) else read_definition(source)
+            )
+            definition = _override_options(definition, body.get("config", {}))
             check_options_size(definition.steps)
             self._check_children(definition)
             values, key = definition.prepare_start(body.get("input", {}), body.get("key"))
@@ -187,33 +276,19 @@ class InlineApi:
             definition = replace(definition, timeout=f"{body['timeout_s']}s")
         if reuse is None:
             reuse = definition.reuse
-        if key and reuse and (same := self._find_reused(definition.as_json(), values, key)):
+        if key and reuse and (same := self._runs.find_reused(definition, values, key)):
             return same
-        run = self._add_run(definition, values, key)
-        run.validation = InputValidation(
+        validation = InputValidation(
             by="caller" if body.get("is_input_validated") else None, snapshot=body.get("input_snapshot")
         )
-        return run
+        program = Program(definition, values)
+        return self._runs.start_run(program, key, RunLinks(program.input), validation)
 
-    def _find_reused(
-        self, definition: Mapping[str, Any], values: Mapping[str, Any], key: str
-    ) -> InlineRun | None:
-        latest = next((run for run in self._list(key) if run.name == definition["name"]), None)
-        if not latest:
-            return None
-        first = latest.chain.runs[0] if latest.chain else latest
-        if digest_input(definition, first.input) != digest_input(definition, values):
-            raise ApiError(describe_other_input(latest.id, key), status=409, code=INPUT_DIFFERS)
-        return latest
-
-    def _find_definition(self, source: str | Mapping[str, Any]) -> Definition:
-        if not isinstance(source, str):
-            return read_definition(source)
-        if source in self.definitions:
-            return self.definitions[source]
-        if source not in DECLARED:
-            detail = (
-                f"Unknown definition {source!r}. Import its workflow, or use runlane_queue.save_definition()."
-            )
-            raise ApiError(detail, status=422, code="definition.unknown")
-        return DECLARED[source].parse()
+    def _check_children(self, definition: Definition) -> None:
+        known: dict[str, Definition] = {}
+        wanted = list_called(definition)
+        while wanted:
+            name = wanted.pop()
+            known[name] = self._runs.get_definition(name)
+            wanted |= list_called(known[name]) - known.keys()
+        check_children(definition, known)

@@ -16,8 +16,11 @@ class InlineSnoozes:
         self.count = 0
         self._elapsed = timedelta(0)
 
-    def run(self, call: Callable[[], ResultT]) -> ResultT:
-        """Repeat `call` while it raises `Snooze`. Raise `SnoozeLimitReached` where a server would."""
+    def run(self, call: Callable[[], ResultT], goes_on: Callable[[], bool] = lambda: True) -> ResultT | None:
+        """Repeat `call` while it raises `Snooze`. Raise `SnoozeLimitReached` where a server would.
+
+        `goes_on` is asked after each snooze. If it says no, return None.
+        """
         while True:
             try:
                 return call()
@@ -28,3 +31,5 @@ class InlineSnoozes:
                     raise SnoozeLimitReached.after(snooze.limit) from None
             self._elapsed = min(self._elapsed + snooze.delay, snooze.limit)
             self.count += 1
+            if not goes_on():
+                return None

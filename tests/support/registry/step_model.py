@@ -10,11 +10,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 from uuid import UUID
 
-from runlane.core.errors import Conflict, Forbidden
+from runlane.core.errors import Forbidden
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.definitions.permission import check_cancel_permission
-from runlane.registry.lifecycle.rerun_plans import RerunPlan, plan_rerun
 from runlane.registry.lifecycle.states import RUNS, RunStatus, StepStatus
+from runlane_sdk import ApiError
 from runlane_sdk._engine import step_graph
 from runlane_sdk._engine.advancement import plan_advance
 from runlane_sdk._engine.cancellation import (
@@ -24,6 +24,7 @@ from runlane_sdk._engine.cancellation import (
     plan_cancellation,
     plan_step_cancellation,
 )
+from runlane_sdk._engine.rerun_plans import RerunPlan, plan_rerun
 from runlane_sdk._engine.run_state import LiveJobs, RunState, StopRequest, decide_run_end
 from runlane_sdk._engine.step_graph import Step, StepCounts
 from runlane_sdk.outcomes import CancelOutcome
@@ -260,7 +261,7 @@ class ModelEngine:
             return "run.pruned"
         try:
             plan = plan_rerun(self._graph, request.from_step, failed=request.failed, pivots=request.pivots)
-        except Conflict as error:
+        except ApiError as error:
             return error.code
         if self._has_newer and not plan.only_undoes:
             if self._reuse or not request.confirmed:

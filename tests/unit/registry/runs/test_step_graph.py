@@ -6,11 +6,11 @@ from uuid import UUID
 
 import pytest
 
-from runlane.core.errors import Conflict
 from runlane.registry.lifecycle.batch_sizes import BatchLimits, batch_size, min_batch_size, start_to_close
-from runlane.registry.lifecycle.rerun_plans import plan_job_rerun, plan_rerun, update_undos
 from runlane.registry.lifecycle.states import RunVerb, StepStatus
+from runlane_sdk import ApiError
 from runlane_sdk._engine.cancellation import plan_cancellation
+from runlane_sdk._engine.rerun_plans import plan_job_rerun, plan_rerun, update_undos
 from runlane_sdk._engine.run_state import RunState, decide_run_end
 from runlane_sdk._engine.start_conditions import ready_steps, unreachable_steps
 from runlane_sdk._engine.step_graph import (
@@ -343,7 +343,7 @@ def test_repeated_element_passes_no_approval_that_was_skipped_without_it() -> No
     assert plan.repeated == {"price", "large", "review", "pay"}
     assert plan.resumed == {"price", "pay"}
     by_total = [price, total, replace(large, needs=("total",)), review]
-    with pytest.raises(Conflict, match="step 'total' completed without them"):
+    with pytest.raises(ApiError, match="step 'total' completed without them"):
         plan_rerun([*by_total, pay], failed=True)
     assert plan_rerun([*by_total, replace(pay, status=F)], failed=True).repeated == {"pay"}
 

@@ -1,20 +1,18 @@
 """Pure rules for which steps a rerun repeats.
 
-The rules for the steps of one run are in `runlane_sdk._engine.step_graph`.
-
-Source: the decision records 0048, 0054 and 0059 in `docs/adr/`.
+Source: `docs/concepts/workflows.md`, "Rerunning".
 """
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from runlane.core.errors import Conflict, Invalid
-from runlane.registry.lifecycle.states import StepStatus
+from runlane_sdk._engine.refusals import build_conflict, build_invalid
 from runlane_sdk._engine.step_graph import (
     UNSUCCESSFUL,
     Condition,
     Step,
+    StepStatus,
     can_complete,
     find_loose_ends,
     is_saga,
@@ -55,16 +53,15 @@ def plan_rerun(
     and keeps their steps. A pivot that has taken effect is repeated only if it is `from_step` or in `pivots`.
 
     Raises:
-        Conflict: `run.not_undone`; `step.undo` if `from_step` is an undo that is not owed; `run.not_failed`;
+        ApiError: `run.not_undone`; `step.undo` if `from_step` is an undo that is not owed; `run.not_failed`;
             `run.unapproved` if only tolerated failures are left, and repeating them would pass an approval;
-            `run.past_pivot`.
-        Invalid: `step.not_pivot` if `pivots` has another step.
+            `run.past_pivot`; `step.not_pivot` if `pivots` has another step.
     """
     by_id = {step.step_id: step for step in steps}
     known = [step.step_id for step in steps if step.is_pivot]
     if unknown := set(pivots).difference(known):
         detail = f"Step '{min(unknown)}' is not a pivot. The run's pivots are: {', '.join(known) or 'none'}."
-        raise Invalid(detail, code="step.not_pivot", fields={"pivots": detail})
+        raise build_invalid(detail, "step.not_pivot", "pivots")
     loose = find_loose_ends(steps)
     due = [key for key in loose.owed_undos if key not in loose.held_undos or from_step in loose.held_undos]
     if due:
@@ -81,7 +78,7 @@ def plan_rerun(
                 f"This rerun would repeat step '{key}', which has not been compensated. Resume from the "
                 f"failure with `runlane run rerun --failed`, or compensate first with `--from {undo}`."
             )
-            raise Conflict(detail, code="run.not_undone")
+            raise build_conflict(detail, "run.not_undone")
     plan = replace(plan, renewed=plan.renewed - standing.keys())
     return _protect_pivots(steps, plan, {from_step, *pivots})
 
@@ -109,7 +106,7 @@ def _protect_pivots(steps: Sequence[Step], plan: RerunPlan, named: Collection[st
                 f"The pivot '{key}' {state}, and this rerun would repeat {again}. If you mean to do that "
                 f"again, name the pivot with `--pivot {key}`."
             )
-            raise Conflict(detail, code="run.past_pivot")
+            raise build_conflict(detail, "run.past_pivot")
         if redone:
             resumed.discard(key)
     return replace(plan, resumed=resumed)
@@ -125,7 +122,7 @@ def _plan_part(
     by_id = {step.step_id: step for step in steps}
     if from_step and by_id[from_step].undoes:
         detail = f"Step '{from_step}' has nothing left to undo. Rerun from the step that it undoes."
-        raise Conflict(detail, code="step.undo")
+        raise build_conflict(detail, "step.undo")
     # A saga that copied a failure would stop at once.
     repeated = _find_repeated(steps, from_step, failed=failed or is_saga(steps))
     incomplete = list_incomplete(steps) - repeated if retries_tolerated else set()
@@ -136,13 +133,13 @@ def _plan_part(
                 f"The failed jobs would pass an approval, because step '{min(stale)}' completed without "
                 "them. Start a new run for their elements."
             )
-            raise Conflict(detail, code="run.unapproved")
+            raise build_conflict(detail, "run.unapproved")
         incomplete = set()
     else:
         repeated |= incomplete | deciding | _find_left_out(steps, incomplete | deciding)
     if not repeated:
         detail = "No step of the run failed or was cancelled. Rerun all of it, or from a step."
-        raise Conflict(detail, code="run.not_failed")
+        raise build_conflict(detail, "run.not_failed")
     resumed = incomplete | _find_resumed(steps, repeated, incomplete, from_step)
     repeated = _add_clean_up(steps, _add_approvals(steps, repeated))
     return RerunPlan(repeated, resumed, _find_renewed(steps, repeated, resumed, from_step))
@@ -168,7 +165,7 @@ def _plan_owed_undos(
         f"'{owed[key].step_id}' has done. Then run the compensation with `runlane run rerun --from "
         f"{key}`, or mark it as resolved with `runlane run step settle`."
     )
-    raise Conflict(detail, code="run.not_undone")
+    raise build_conflict(detail, "run.not_undone")
 
 
 def _find_repeated(steps: Sequence[Step], from_step: str | None, *, failed: bool) -> set[str]:

@@ -1,0 +1,135 @@
+"""Creates the jobs of a test's steps, and brings those of tasks up to date."""
+
+import json
+from collections.abc import Callable
+from typing import Any
+from uuid import UUID
+
+from runlane_sdk._engine.arguments import get_input_key
+from runlane_sdk._engine.job_specs import (
+    FIRST_SUBJECT,
+    NO_ELEMENT,
+    NO_LIST,
+    TASK_FAILED,
+    TASK_SKIPPED,
+    UndoRules,
+    identify_elements,
+)
+from runlane_sdk._engine.step_graph import (
+    INVENTORY_SUBJECTS,
+    SKIPPED_AFTER_EFFECT,
+    Condition,
+    StepStatus,
+    exceeds_tolerance,
+)
+from runlane_sdk._values.snapshots import describe_elements
+from runlane_sdk._values.untyped import add_tags, list_members
+from runlane_sdk.testing._runs import InlineRun, InlineStep, Job, JobStatus, Outcome
+from runlane_sdk.testing._states import count_jobs, load_step
+
+ListInventory = Callable[[str], list[dict[str, Any]]]
+
+
+def admit_jobs(run: InlineRun, step: InlineStep, list_inventory: ListInventory) -> None:
+    """Give a step its jobs. The job of a task ends at once if its outcome is already known."""
+    jobs = _build_undo_jobs(run, step) if step.definition.condition is Condition.UNDO else None
+    step.jobs = _build_jobs(run, step, list_inventory) if jobs is None else jobs
+    step.is_admitted = True
+    for job in step.jobs if step.definition.task else ():
+        if earlier := _find_kept_job(run, step, job):
+            job.is_kept = True
+            job.end(earlier.outcome)
+        elif "reason" in job.spec:
+            job.end(Outcome(job.spec["reason"], job.spec["error"]))
+    apply_fail_fast(run, step)
+
+
+def copy_reports(run: InlineRun) -> None:
+    """End the jobs whose tasks have ended."""
+    for step in run.steps.values():
+        if not (step.is_open and step.jobs):
+            continue
+        needs_result = step.is_pivot or step.id in run.program.undone
+        for job in step.list_jobs(JobStatus.IN_PROGRESS):
+            if not (report := job.report):
+                continue
+            hides_effect = report.reason == TASK_SKIPPED and needs_result and job.possible_effects
+            job.end(Outcome(TASK_FAILED, SKIPPED_AFTER_EFFECT) if hides_effect else report)
+        if step.definition.task:
+            apply_fail_fast(run, step)
+
+
+def apply_fail_fast(run: InlineRun, step: InlineStep) -> None:
+    if step.options.get("fail_fast") and exceeds_tolerance(load_step(run, step), count_jobs(step)):
+        step.cancel_jobs(JobStatus.PENDING)
+
+
+def _find_kept_job(run: InlineRun, step: InlineStep, job: Job) -> Job | None:
+    """Return the finished job for the same element in the runs that a step resumes."""
+    for run_id, execution in run.list_executions(step.id) if step.resumes else ():
+        subject_id = run_id if job.subject_id == run.id else job.subject_id
+        for earlier in execution.jobs if run_id in (step.resumes or ()) else ():
+            is_finished = earlier.is_completed or earlier.outcome.reason == TASK_SKIPPED
+            is_same = "key" in job.spec or earlier.spec.get("element") == job.spec.get("element")
+            if earlier.subject_id == subject_id and is_finished and is_same:
+                return earlier
+    return None
+
+
+def _build_jobs(run: InlineRun, step: InlineStep, list_inventory: ListInventory) -> list[Job]:
+    if not (name := step.definition.for_each):
+        return [Job(run.id)]
+    if name in INVENTORY_SUBJECTS:
+        return [
+            Job(UUID(each["id"]), {"subject": each, "identity": each["id"]}) for each in list_inventory(name)
+        ]
+    if key := get_input_key(name):
+        return _build_element_jobs(add_tags(run.validated_input.get(key)), None)
+    source = run.steps[name]
+    missing = {"reason": NO_ELEMENT, "error": f"Step {name!r} has no result for this job."}
+    if source.definition.for_each and (source.jobs or source.status is StepStatus.COMPLETED):
+        jobs = []
+        for job in source.jobs:
+            spec = {"position": job.spec.get("position"), "identity": job.identity}
+            element = {"element": job.outcome.value, "snapshot": job.outcome.snapshot}
+            jobs.append(Job(job.subject_id, spec | (element if job.is_completed else missing)))
+        return jobs
+    if not (source.jobs and source.jobs[0].is_completed):
+        return [Job(FIRST_SUBJECT, missing)]
+    return _build_element_jobs(source.result.value, source.result.snapshot)
+
+
+def _build_element_jobs(stored: object, snapshot: str | None) -> list[Job]:
+    if (elements := list_members(stored)) is None:
+        return [Job(FIRST_SUBJECT, {"reason": NO_LIST, "error": "`for_each` needs a list."})]
+    identities = identify_elements(map(json.dumps, elements))
+    return [
+        Job(UUID(int=index + 1), {"position": index + 1, "identity": identities[index], **spec})
+        for index, spec in enumerate(describe_elements(elements, snapshot))
+    ]
+
+
+def _build_undo_jobs(run: InlineRun, undo: InlineStep) -> list[Job] | None:
+    """Return None if the undo's `for_each` gives its jobs."""
+    step = run.steps[undo.definition.needs[0]]
+    rules = UndoRules(
+        step.id,
+        is_step_fan_out=bool(step.definition.for_each),
+        is_fan_out=bool(undo.definition.for_each),
+        handles_unknown=undo.definition.handles_unknown,
+        is_forced=undo.is_forced,
+    )
+    spares_completed = undo.is_partial and step.runs_code
+    own = (job for job in step.jobs if not job.is_kept)
+    effects = [job for job in own if job.is_outcome_unknown or (job.is_completed and not spares_completed)]
+    if rules.is_per_job:
+        return [
+            Job(
+                job.subject_id if rules.is_step_fan_out else run.id,
+                rules.build_spec(step.get_key(job), job.spec, job.outcome.value, is_known=job.is_completed),
+            )
+            for job in effects
+        ]
+    known = sum(job.is_completed for job in effects)
+    specs = rules.plan_whole(run.id, known, len(effects) - known)
+    return None if specs is None else [Job(subject_id, spec) for subject_id, spec in specs.items()]

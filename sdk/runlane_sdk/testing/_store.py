@@ -1,0 +1,96 @@
+"""The definitions and runs of one test."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import datetime
+from typing import Any, Protocol
+from uuid import UUID, uuid4
+
+from runlane_sdk._engine.definitions.model import Definition
+from runlane_sdk._engine.input_types import InputValidation
+from runlane_sdk._engine.refusals import build_conflict
+from runlane_sdk._engine.run_keys import INPUT_DIFFERS, describe_other_input, digest_input
+from runlane_sdk._engine.step_graph import LooseEnds
+from runlane_sdk.errors import ApiError
+from runlane_sdk.testing._chains import InlineChain
+from runlane_sdk.testing._runs import InlineRun, Program, RunLinks
+from runlane_sdk.workflows import DECLARED
+
+
+class World(Protocol):
+    """The clock and the inventory, which a test controls."""
+
+    is_time_frozen: bool
+
+    @property
+    def now(self) -> datetime: ...
+
+    def list_inventory(self, name: str) -> list[dict[str, Any]]: ...
+
+
+class RunStore:
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.definitions: dict[str, Definition] = {}
+        self.runs: dict[str, InlineRun] = {}
+        """Oldest first, as in `open_runs`."""
+        self.open_runs: list[InlineRun] = []
+
+    def get_run(self, run_id: UUID | str) -> InlineRun:
+        if str(run_id) not in self.runs:
+            raise ApiError(f"This test has not started run {run_id}.", status=404, code="run.not_found")
+        return self.runs[str(run_id)]
+
+    def get_definition(self, name: str) -> Definition:
+        if name in self.definitions:
+            return self.definitions[name]
+        if name not in DECLARED:
+            detail = (
+                f"Unknown definition {name!r}. Import its workflow, or use runlane_queue.save_definition()."
+            )
+            raise ApiError(detail, status=422, code="definition.unknown")
+        return DECLARED[name].parse()
+
+    def require_free_key(self, key: str | None) -> None:
+        for run in self.open_runs if key else ():
+            if run.key == key:
+                raise build_conflict(f"The open run '{run.id}' has the key {key!r}.", "run.key_taken")
+
+    def add_run(
+        self, program: Program, key: str | None, links: RunLinks, validation: InputValidation
+    ) -> InlineRun:
+        self.require_free_key(key)
+        # The rules compare IDs to tell which of two runs is older.
+        run_id = UUID(int=(len(self.runs) + 1) << 96 | uuid4().int >> 32)
+        run = InlineRun(run_id, program, key, links, validation, self.world.now)
+        self.runs[str(run.id)] = run
+        self.open_runs.append(run)
+        return run
+
+    def start_run(
+        self, program: Program, key: str | None, links: RunLinks, validation: InputValidation
+    ) -> InlineRun:
+        """Like `add_run`, for a run that continues no other. If it repeats, it begins a chain."""
+        run = self.add_run(program, key, links, validation)
+        if program.definition.repeat:
+            run.links = replace(links, chain=InlineChain(run.id))
+        return run
+
+    def close_run(self, run: InlineRun, status: str, loose_ends: LooseEnds) -> None:
+        run.status = status
+        run.closed_at = self.world.now
+        run.loose_ends = loose_ends
+        self.open_runs.remove(run)
+
+    def find_by_key(self, name: str, key: str) -> InlineRun | None:
+        """Return the latest run of a workflow with this key."""
+        return next((run for run in reversed(self.runs.values()) if (run.name, run.key) == (name, key)), None)
+
+    def find_reused(self, definition: Definition, values: Mapping[str, Any], key: str) -> InlineRun | None:
+        """Like `find_by_key`, but raise `run.input_differs` if that run has another input."""
+        if not (latest := self.find_by_key(definition.name, key)):
+            return None
+        document = definition.as_json()
+        if digest_input(document, latest.links.first_input) != digest_input(document, values):
+            raise build_conflict(describe_other_input(latest.id, key), INPUT_DIFFERS)
+        return latest
