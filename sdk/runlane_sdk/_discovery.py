@@ -96,7 +96,7 @@ def _list_candidates(modules: Sequence[str]) -> list[HandlerGroup]:
         each
         for module in list(sys.modules)
         for each in _get_variables(module).get(_CREATED, {}).values()
-        if each.name not in taken and each.spec.definition["jobs"] and _is_same_project(module, *modules)
+        if each.name not in taken and _is_same_project(module, *modules) and each.spec.definition["jobs"]
     ]
 
 

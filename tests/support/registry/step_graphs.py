@@ -1,0 +1,26 @@
+"""Short ways to write the steps of a `RunState`."""
+
+from dataclasses import replace
+from typing import Any
+
+from runlane_sdk._engine.step_graph import Condition, Step, StepStatus
+
+
+def task(step_id: str, *needs: str, **changes: Any) -> Step:
+    """Build a task step, which is running unless `changes` has another status."""
+    is_admitted = changes.get("status") is not StepStatus.WAITING
+    step = Step(step_id, "task", StepStatus.RUNNING, needs, is_admitted=is_admitted, task="t")
+    return replace(step, **changes)
+
+
+def done(step_id: str, *needs: str, **changes: Any) -> Step:
+    return task(step_id, *needs, status=StepStatus.COMPLETED, has_results=True, **changes)
+
+
+def child_step(step_id: str, *needs: str, **changes: Any) -> Step:
+    return task(step_id, *needs, tool_id="child", task=None, **changes)
+
+
+def undo(step_id: str, status: StepStatus = StepStatus.WAITING, **changes: Any) -> Step:
+    """Build the step `undo_<step_id>`."""
+    return task(f"undo_{step_id}", step_id, status=status, condition=Condition.UNDO, **changes)
