@@ -2,40 +2,27 @@
 
 Like `step_cases`, a `LinkedCase` acts as the tasks, the people and the outside service. Its tasks write each
 run's *place* into that run's input. So it knows which work a task does without trusting the engine's links.
+
+It plays against a `LinkedEngine`, which is the pytest fixture or the server.
 """
 
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
+from pprint import pformat
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
-from runlane.work.model import ClaimedItem
 from runlane_sdk._engine.step_graph import find_upstream
-from tests.support.registry.manual_runs import Flow
-from tests.support.registry.step_cases import ELEMENTS, Job, Ledger
-from tests.support.registry.task_steps import echo
+from tests.support.registry.step_cases import ELEMENTS, Job, Ledger, Outcome
 
+_TASK: Final = "task:steps.echo"
 _MAX_DEPTH: Final = 2
 _MAX_TASKS: Final = 18
 _MAX_MOVES: Final = 1_000
 _ROUND_TYPES: Final = {"first": "integer", "wider": "number", "unfit": "string"}
 """By version of the root, the type of its input `round`. Tasks always return an integer."""
-
-_RUNS: Final = """
-SELECT id, parent_id, chain_id, previous_id, trigger, input, status, closed_at IS NULL AS is_open, owed_undos,
-  held_undos
-FROM job_histories ORDER BY id
-"""
-_WAITING: Final = """
-SELECT run_id, step_id FROM run_steps
-WHERE status = 'running' AND tool_id IN ('approval', 'receive') ORDER BY run_id, step_id
-"""
-_LIVE_TASKS: Final = """
-SELECT work_item_id, run_id, step_id, coalesce((spec ->> 'position')::int, 0) FROM jobs
-WHERE work_item_id IS NOT NULL AND completed_at IS NULL
-"""
 
 
 class Place(NamedTuple):
@@ -112,15 +99,19 @@ class Drawn:
         return inputs if "for_each" in drawn.jobs[call] else inputs[0]
 
 
-def draw_family(rng: Random, *, is_serial: bool = False) -> Drawn:
-    """Draw a root and its descendants. With `is_serial`, only one ordinary step can run at a time."""
+def draw_family(rng: Random) -> Drawn:
+    """Draw a root and its descendants."""
     while True:
-        root = _draw_workflow(rng, "root", 0, is_serial=is_serial)
+        root = _draw_workflow(rng, "root", 0)
         if root.count_tasks() <= _MAX_TASKS:
             return root
 
 
-def _draw_workflow(rng: Random, name: str, depth: int, *, is_serial: bool) -> Drawn:
+def _build_task(needs: list[str]) -> dict[str, Any]:
+    return {"run": _TASK, "needs": list(needs)}
+
+
+def _draw_workflow(rng: Random, name: str, depth: int) -> Drawn:
     """In a saga, every effect has an undo or leads to a pivot."""
     drawn = Drawn(name, rng.choice([1, 1, 1, 2] if depth else [1, 2, 3]))
     jobs = drawn.jobs
@@ -136,69 +127,131 @@ def _draw_workflow(rng: Random, name: str, depth: int, *, is_serial: bool) -> Dr
         kinds.insert(rng.randint(0, len(kinds)), "call")
     for number, kind in enumerate(kinds if {*kinds} != {"gate"} else [*kinds, "act"]):
         step_id = f"{kind}{number}"
-        needs = main[-1:] if rng.random() < 0.8 or is_serial else []
+        needs = main[-1:] if rng.random() < 0.8 else []
         if kind == "call":
-            _draw_call(rng, drawn, step_id, needs, depth, is_serial=is_serial)
+            _draw_call(rng, drawn, step_id, needs, depth)
         else:
-            jobs[step_id] = echo(*needs) if kind == "act" else {"run": "approval", "needs": needs}
+            jobs[step_id] = _build_task(needs) if kind == "act" else {"run": "approval", "needs": needs}
         if is_saga and kind == "act" and rng.random() < 0.2:
             jobs[step_id]["pivot"] = True
         elif is_saga and (kind == "act" or (kind == "call" and not drawn.children[step_id].has_pivot)):
-            undo = {"run": echo()["run"], "undoes": step_id, "handles_unknown": rng.random() < 0.7}
+            undo = {"run": _TASK, "undoes": step_id, "handles_unknown": rng.random() < 0.7}
             if "for_each" in jobs[step_id] and not undo["handles_unknown"]:  # Otherwise it would run once.
                 undo["for_each"] = step_id
             jobs[f"undo_{step_id}"] = undo
         if "unless" not in jobs[step_id]:
             main.append(step_id)
     if drawn.rounds > 1:
-        jobs["more"] = echo(*main) | ({"arguments": {"value": "inbox"}} if "inbox" in jobs else {})
+        jobs["more"] = _build_task(main) | ({"arguments": {"value": "inbox"}} if "inbox" in jobs else {})
     return drawn
 
 
-def _draw_call(
-    rng: Random, parent: Drawn, step_id: str, needs: list[str], depth: int, *, is_serial: bool
-) -> None:
-    child = parent.children[step_id] = _draw_workflow(
-        rng, f"{parent.name}-{step_id}", depth + 1, is_serial=is_serial
-    )
+def _draw_call(rng: Random, parent: Drawn, step_id: str, needs: list[str], depth: int) -> None:
+    child = parent.children[step_id] = _draw_workflow(rng, f"{parent.name}-{step_id}", depth + 1)
     plan = f"plan_{step_id}"
-    parent.jobs[plan] = echo(*needs)
+    parent.jobs[plan] = _build_task(needs)
     step: dict[str, Any] = {"run": "child", "needs": [plan], "config": {"workflow": child.name}}
     parent.jobs[step_id] = step
     if rng.random() < 0.4:
         step["for_each"] = plan
-        step["config"]["concurrency"] = 1 if is_serial else rng.randint(1, 2)
+        step["config"]["concurrency"] = rng.randint(1, 2)
     else:
         step["config"]["input"] = plan
     if rng.random() < 0.3:
         step["tolerance"] = "100%"
-    if rng.random() < 0.2 and not is_serial:
+    if rng.random() < 0.2:
         step["unless"] = f"stop_{step_id}"
         parent.jobs[step["unless"]] = {"run": "approval"}
 
 
 @dataclass(frozen=True)
-class _Run:
+class LinkedRun:
     id: UUID
     parent_id: UUID | None
     chain_id: UUID | None
     previous_id: UUID | None
-    trigger: str
+    is_next_run: bool
+    """Whether the previous run has started it. A rerun has a `previous_id` too."""
     input: dict[str, Any]
     status: str
-    is_open: bool
+    cancellation: str | None
+    has_timed_out: bool
+    steps: dict[str, str]
     owed_undos: list[str]
     held_undos: list[str]
+    unknown_pivots: list[str]
+
+    @property
+    def is_open(self) -> bool:
+        return self.status == "running"
 
     @property
     def place(self) -> Place:
         return Place(self.input["path"], self.input["round"])
 
+    def list_running(self, *prefixes: str) -> list[str]:
+        return sorted(key for key in self.steps if self.steps[key] == "running" and key.startswith(prefixes))
+
+    def describe(self) -> str:
+        """Return all of its state that two engines must agree on."""
+        stop = (self.cancellation, self.has_timed_out)
+        loose_ends = (sorted(self.owed_undos), sorted(self.held_undos), sorted(self.unknown_pivots))
+        return f"{self.place} {self.status} {stop} {loose_ends} {sorted(self.steps.items())}"
+
+
+class StartedTask(NamedTuple):
+    id: UUID
+    run_id: UUID
+    step_id: str
+    element: int
+    key: str
+
+
+class LinkedEngine(Protocol):
+    """Executes workflows. Runs go on only in `advance` and `claim`, and a task ends only in `finish`."""
+
+    async def save(self, name: str, jobs: dict[str, Any], **fields: object) -> None: ...
+
+    async def start(self, name: str, **values: object) -> None: ...
+
+    async def advance(self) -> None: ...
+
+    async def claim(self) -> list[StartedTask]:
+        """Advance, start every task that can start, and return all that are running."""
+
+    async def read_argument(self, task_id: UUID) -> Any:
+        """Return what a task gets as its `value`."""
+
+    async def finish(self, task_id: UUID, outcome: Outcome, result: object) -> None: ...
+
+    async def post(self, run_id: UUID, verb: str, **body: object) -> Any:
+        """Return a response's JSON, which has a `code` if the request was refused."""
+
+    async def time_out(self, run_id: UUID) -> None: ...
+
+    async def time_out_children(self, run_id: UUID, step_id: str) -> None:
+        """Let the `timeout` of a child step pass."""
+
+    async def list_runs(self) -> list[LinkedRun]:
+        """Return all runs, oldest first."""
+
+    async def read_received(self, run_id: UUID, step_id: str) -> Any: ...
+
+    async def list_unread(self, chain_id: UUID) -> list[Any]: ...
+
+
+class Server(Protocol):
+    """What a case can do only to a server. See `Flow`."""
+
+    async def race(self, request: Callable[[], Awaitable[None]]) -> None: ...
+
+    def replace_workflow(self, run_id: UUID) -> None: ...
+
 
 @dataclass(frozen=True)
 class _Task:
-    item: ClaimedItem
-    run: _Run
+    id: UUID
+    run: LinkedRun
     step_id: str
     element: int
     key: str
@@ -216,18 +269,25 @@ def _locate(job: Job) -> tuple[Place, str]:
 
 
 class LinkedCase:
-    """One family of workflows and one sequence of events. `trace` says what was done, for a failed test."""
+    """One family of workflows and one sequence of events. `trace` has those, and each change of a run.
 
-    def __init__(self, rng: Random, flow: Flow, *, is_serial: bool = False) -> None:
+    With a `server`, it also draws races, pauses, deployments and workflows that are replaced.
+    """
+
+    def __init__(self, rng: Random, engine: LinkedEngine, server: Server | None = None) -> None:
         self._rng = rng
-        self._flow = flow
-        self.root = draw_family(rng, is_serial=is_serial)
+        self._engine = engine
+        self._server = server
+        self.root = draw_family(rng)
+        self._key_numbers: dict[str, int] = {}
+        """By order of appearance, so that the keys of two engines can be compared."""
+        self._traced: dict[UUID, LinkedRun] = {}
         self.trace: list[str] = []
         self._ledger = Ledger()
-        self._runs: dict[UUID, _Run] = {}
+        self._runs: dict[UUID, LinkedRun] = {}
         self._tasks: dict[UUID, _Task] = {}
         self._approved: set[tuple[UUID, str]] = set()
-        self._sent: defaultdict[UUID | None, list[str]] = defaultdict(list)
+        self._sent: defaultdict[UUID, list[str]] = defaultdict(list)
         """By chain, the values that it has accepted. Each is its own key."""
         self._read: dict[UUID, str] = {}
         """By run, the value that its task `more` was given."""
@@ -243,8 +303,16 @@ class LinkedCase:
         """The root's round in which a cancellation was accepted."""
         self._has_started_pivot = False
 
-    async def play(self) -> None:
+    async def play(self) -> list[str]:
         """Play a run and some reruns with faults, and then a rerun without faults, which must complete."""
+        try:
+            await self._play()
+        except AssertionError as error:
+            error.add_note("\n".join([pformat(self.root, width=160), *self.trace]))
+            raise
+        return self.trace
+
+    async def _play(self) -> None:
         await self._start()
         for has_faults in [True] * self._rng.randint(1, 3) + [False]:
             await self._play_runs(has_faults=has_faults)
@@ -257,34 +325,20 @@ class LinkedCase:
             await self._rerun(self._last, failed=True)
         raise AssertionError("A rerun of a passing fault completes.")
 
-    async def play_script(self, script: Callable[[Place, str], str]) -> tuple[str, list[str]]:
-        """End each step as `script` says. Return the status and the owed undos of the root's last run."""
-        await self._start()
-        await self._observe()
-        while self._last.is_open:
-            for task in list(self._tasks.values()):
-                await self._finish(task, script(task.run.place, task.step_id))
-            for run_id, step_id in await self._flow.runs.api.pool.fetch(_WAITING):
-                run = self._runs[run_id]
-                await self._answer(run, step_id, is_refused=script(run.place, step_id) != "complete")
-            await self._observe()
-        self._check_end()
-        return self._last.status, self._last.owed_undos
-
     async def _start(self) -> None:
         for drawn in self.root.list_family():
             await self._save(drawn)
-        await self._flow.start_saved(self.root.name, path="", round=1)
+        await self._engine.start(self.root.name, path="", round=1)
 
     @property
-    def _last(self) -> _Run:
+    def _last(self) -> LinkedRun:
         """The latest run of the root's last round."""
         return max(self._list_runs(""), key=lambda run: (run.place, run.id))
 
-    def _list_runs(self, path: str) -> list[_Run]:
+    def _list_runs(self, path: str) -> list[LinkedRun]:
         return [run for run in self._runs.values() if run.place.path == path]
 
-    def _find_latest(self, place: Place) -> _Run:
+    def _find_latest(self, place: Place) -> LinkedRun:
         return [run for run in self._runs.values() if run.place == place][-1]
 
     async def _save(self, drawn: Drawn) -> None:
@@ -294,23 +348,18 @@ class LinkedCase:
         }
         inputs = {"path": "string", "round": _ROUND_TYPES[self._version]}
         repeat = {"repeat": "more"} if drawn.rounds > 1 else {}
-        await self._flow.save(drawn.name, jobs, inputs=inputs, **repeat)
+        await self._engine.save(drawn.name, jobs, inputs=inputs, **repeat)
 
-    async def _post(self, run: _Run, verb: str, **body: object) -> Any:
-        """Return a response's JSON, which has a `code` if the request was refused."""
-        response = await self._flow.runs.caller.http.post(f"/v1/runs/{run.id}/{verb}", json=body)
-        assert response.is_success or response.status_code == 409, response.text
-        answer = response.json()
-        shown = answer.get("detail") or answer.get("outcome") or "ok"
+    async def _post(self, run: LinkedRun, verb: str, **body: object) -> Any:
+        answer = await self._engine.post(run.id, verb, **body)
+        shown = answer.get("code") or answer.get("outcome") or "ok"
         self.trace.append(f"{verb} {run.place} {body}: {shown}")
         return answer
 
-    async def _rerun(self, run: _Run, **body: object) -> UUID:
+    async def _rerun(self, run: LinkedRun, **body: object) -> UUID:
         answer = await self._post(run, "rerun", **body)
         assert "run_id" in answer, "A person can always run an owed undo, and then go on."
-        if not run.place.path:
-            self._flow.id = answer["run_id"]
-        return UUID(answer["run_id"])
+        return UUID(str(answer["run_id"]))
 
     async def _pay_debts(self) -> None:
         while owing := [run for run in self._runs.values() if run.owed_undos != run.held_undos]:
@@ -333,18 +382,19 @@ class LinkedCase:
 
     async def _observe(self) -> None:
         """Let the engine work until it waits, and check what it has started."""
-        flow = self._flow
-        items = {item.id: item for item in await flow.claim()}
+        live = {task.id: task for task in await self._engine.claim()}
         await self._load_runs()
-        live = {row[0]: row[1:] for row in await flow.runs.api.pool.fetch(_LIVE_TASKS)}
-        for item_id in [each for each in self._tasks if each not in live]:
-            self._record(self._tasks.pop(item_id), "crash")  # It was interrupted.
-        for item_id, item in items.items():
-            run_id, step_id, element = live[item_id]
-            task = _Task(item, self._runs[run_id], step_id, element, await flow.key(item))
-            self.trace.append(f"start {task.job} {element}")
-            await self._check_start(task)
-            self._tasks[item_id] = task
+        self.trace += [run.describe() for run in self._runs.values() if run != self._traced.get(run.id)]
+        self._traced = self._runs
+        for task_id in [each for each in self._tasks if each not in live]:
+            self._record(self._tasks.pop(task_id), "crash")  # It was interrupted.
+        tasks = (_Task(t.id, self._runs[t.run_id], t.step_id, t.element, t.key) for t in live.values())
+        for task in sorted(tasks, key=lambda task: (task.job, task.element)):
+            if task.id not in self._tasks:
+                number = self._key_numbers.setdefault(task.key, len(self._key_numbers))
+                self.trace.append(f"start {task.job} {task.element} with key {number}")
+                await self._check_start(task)
+                self._tasks[task.id] = task
         opened = [run for run in self._runs.values() if run.is_open and run.id not in self._compensations]
         paths = Counter(run.place.path for run in opened)
         assert max(paths.values(), default=0) <= 1, "No child or next run is doubled."
@@ -353,31 +403,36 @@ class LinkedCase:
                 assert self._find_latest(caller).is_open, "No child outlives its parent."
 
     async def _load_runs(self) -> None:
-        self._runs = {row["id"]: _Run(**row) for row in await self._flow.runs.api.pool.fetch(_RUNS)}
+        # Engines may start the children of different steps in any order.
+        runs = sorted(await self._engine.list_runs(), key=lambda run: run.place.path)
+        self._runs = {run.id: run for run in runs}
         for run_id in self._runs:
             self._versions.setdefault(run_id, self._version)
 
     async def _move(self, *, has_faults: bool) -> bool:
         """Do one thing that a run waits for. Return whether that lets a chain go on to its next run."""
         rng = self._rng
-        waiting = [] if self._may_be_paused else await self._flow.runs.api.pool.fetch(_WAITING)
+        runs = [] if self._may_be_paused else self._runs.values()
+        waiting = [(run, step_id) for run in runs for step_id in run.list_running("gate", "stop", "inbox")]
         tasks = sorted(self._tasks.values(), key=lambda task: (task.job, task.element))
         if not (tasks or waiting):
             await self._release()
             return False
         # An approval that calls off a child mostly comes late, so that the child has had effects by then.
-        weights = [1.0] * len(tasks) + [0.2 if row["step_id"].startswith("stop") else 1 for row in waiting]
+        weights = [1.0] * len(tasks) + [0.2 if step_id.startswith("stop") else 1 for _, step_id in waiting]
         moves: list[Any] = [*tasks, *waiting]
         (chosen,) = rng.choices(moves, weights)
         is_fault = has_faults and rng.random() < 0.12
         if isinstance(chosen, _Task):
             is_fault |= has_faults and chosen.step_id.startswith("undo") and rng.random() < 0.2
-            await self._finish(chosen, rng.choice(["fail", "crash"]) if is_fault else "complete")
+            await self._finish(
+                chosen, rng.choice(list[Outcome](["fail", "crash"])) if is_fault else "complete"
+            )
             return chosen.step_id == "more"
-        await self._answer(self._runs[chosen["run_id"]], chosen["step_id"], is_refused=is_fault)
+        await self._answer(*chosen, is_refused=is_fault)
         return False
 
-    async def _answer(self, run: _Run, step_id: str, *, is_refused: bool) -> None:
+    async def _answer(self, run: LinkedRun, step_id: str, *, is_refused: bool) -> None:
         if step_id == "inbox":
             await self._send(run)
             return
@@ -393,16 +448,10 @@ class LinkedCase:
             assert self._version == "unfit", "An open run waits for a task, a person or a version."
             await self._deploy(self._rng.choice(["first", "wider"]))
 
-    async def _finish(self, task: _Task, outcome: str) -> None:
-        queue = self._flow.queue
-        del self._tasks[task.item.id]
+    async def _finish(self, task: _Task, outcome: Outcome) -> None:
+        del self._tasks[task.id]
         self._record(task, outcome)
-        if outcome == "complete":
-            await queue.complete(task.item.ref, result=self.root.build_result(task.run.place, task.step_id))
-        elif outcome == "fail":
-            await queue.fail(task.item.ref, had_no_effect=True)
-        else:
-            await queue.fail(task.item.ref, reason="timeout")
+        await self._engine.finish(task.id, outcome, self.root.build_result(task.run.place, task.step_id))
 
     def _record(self, task: _Task, outcome: str) -> None:
         self.trace.append(f"{outcome} {task.job} {task.element}")
@@ -429,45 +478,67 @@ class LinkedCase:
         levels = [level for level in self._list_levels(job) if level[0].path.startswith(below)]
         return any(f"undo_{step_id}" in self._find_latest(place).owed_undos for place, step_id in levels)
 
-    def _list_names(self) -> list[_Run]:
+    def _list_names(self) -> list[LinkedRun]:
         """Return the runs by which a request can name the root. In a chain, any run will do."""
         return self._list_runs("") if self.root.rounds > 1 else [self._last]
 
     async def _disturb(self) -> None:
-        """Make a request before the engine has seen the last move, or while its transaction is open."""
+        """Make a request before the engine has seen the last move, or just as it acts on that."""
         rng = self._rng
         root = rng.choice(self._list_names())
         opened = [run for run in self._runs.values() if run.is_open]
         run = rng.choice(opened)
         requests: list[Callable[[], Awaitable[None]]] = [
             lambda: self._cancel(root),
-            lambda: self._pause(root),
+            lambda: self._time_out(run),
         ]
+        if self._server:
+            requests.append(lambda: self._pause(root))
+        if calls := run.list_running("call"):
+            call = rng.choice(calls)
+            requests.append(lambda: self._time_out_children(run, call))
         if run.place.path:
             requests.append(lambda: self._cancel(run))
         if "inbox" in self.root.find_workflow(run.place).jobs:
             named = rng.choice([each for each in self._runs.values() if each.chain_id == run.chain_id])
             requests += [lambda: self._send(named)] * 3
-        if stale := [each for each in self._approved if not self._runs[each[0]].is_open]:
-            run_id, step_id = rng.choice(sorted(stale))
-            await self._post(self._runs[run_id], f"steps/{step_id}/approve")  # It must not count again.
-        if self.root.rounds > 1 and rng.random() < 0.3:
+        if stale := [each for each in self._list_approved() if not each[0].is_open]:
+            ended, step_id = rng.choice(stale)
+            await self._post(ended, f"steps/{step_id}/approve")  # It must not count again.
+        if self._server and self.root.rounds > 1 and rng.random() < 0.3:
             await self._deploy(rng.choice(["unfit", "unfit", "wider"]))
-        if rng.random() < 0.3:
-            self._flow.replace_workflow(run.id)
+        if self._server and rng.random() < 0.3:
+            self._server.replace_workflow(run.id)
         request = rng.choice(requests)
         if rng.random() < 0.5:
-            self.trace.append("race")
-            await self._flow.race(request)
-        else:
             await request()
+        elif self._server:
+            self.trace.append("race")
+            await self._server.race(request)
+        else:
+            self.trace.append("advance")
+            await self._engine.advance()
+            await request()
+
+    def _list_approved(self) -> list[tuple[LinkedRun, str]]:
+        steps = ((run, step_id) for run in self._runs.values() for step_id in sorted(run.steps))
+        return [(run, step_id) for run, step_id in steps if (run.id, step_id) in self._approved]
+
+    async def _time_out(self, run: LinkedRun) -> None:
+        self.trace.append(f"time out {run.place}")
+        await self._engine.time_out(run.id)
+        self._is_paused &= bool(run.place.path)  # That of the root may end the pause.
+
+    async def _time_out_children(self, run: LinkedRun, step_id: str) -> None:
+        self.trace.append(f"time out the children of {run.place} {step_id}")
+        await self._engine.time_out_children(run.id, step_id)
 
     async def _deploy(self, version: str) -> None:
         self.trace.append(f"deploy {version}")
         self._version = version
         await self._save(self.root)
 
-    async def _cancel(self, run: _Run) -> None:
+    async def _cancel(self, run: LinkedRun) -> None:
         outcome = (await self._post(run, "cancel")).get("outcome")
         self._is_paused = False  # It may end the pause.
         if outcome and not run.place.path:
@@ -475,12 +546,14 @@ class LinkedCase:
             self._is_cancelled |= outcome == "cancelled"
             self._last_round = self._last_round or self._last.place.round
 
-    async def _pause(self, run: _Run) -> None:
+    async def _pause(self, run: LinkedRun) -> None:
         if "code" not in await self._post(run, "pause"):
             self._may_be_paused = True
-            self._is_paused = self._last_round is None
+            # A request to stop ends the pause once it has been decided.
+            self._is_paused = self._last_round is None and self._last.cancellation != "pending"
 
-    async def _send(self, run: _Run) -> None:
+    async def _send(self, run: LinkedRun) -> None:
+        assert run.chain_id
         sent = self._sent[run.chain_id]
         for _ in range(self._rng.randint(1, 2)):
             value = self._rng.choice(sent) if sent and self._rng.random() < 0.3 else f"v{len(sent)}"
@@ -501,6 +574,7 @@ class LinkedCase:
             self._check_undo(task, drawn)
             return
         run = task.run
+        assert not run.has_timed_out, "Only undos start after a timeout."
         for level, step_id in reversed(self._list_levels(task.job)):
             assert run.place == level, "A child belongs to the run that gave it its input."
             needed = {(run.id, each) for each in self.root.find_workflow(level).list_approvals(step_id)}
@@ -512,15 +586,15 @@ class LinkedCase:
         assert root.place.round <= (self._last_round or self.root.rounds), "A cancelled chain does not go on."
         self._has_started_pivot |= bool(drawn.jobs[task.step_id].get("pivot"))
         if task.step_id == "more" and "inbox" in drawn.jobs:
-            self._read[task.run.id] = (await self._flow.arguments(task.item))["value"]
+            self._read[task.run.id] = await self._engine.read_argument(task.id)
         if not task.step_id.startswith("act"):
             return
         is_repeated = self._ledger.possible.get(task.key) == task.job  # The service ignores it.
         if f"undo_{task.step_id}" in drawn.jobs or not is_repeated:
             assert task.key not in self._ledger.possible, "Each effect has its own key."
             self._ledger.check_start(task.job, task.key)
-        if not place.path and root.trigger == "repeat":
-            version = task.item.payload["value"]
+        if not place.path and root.is_next_run:
+            version = await self._engine.read_argument(task.id)
             assert version == self._versions[root.id] != "unfit", "A next run takes the current version."
 
     def _check_undo(self, task: _Task, drawn: Drawn) -> None:
@@ -538,9 +612,9 @@ class LinkedCase:
 
     def _check_end(self) -> None:
         assert not (self._is_cancelled and self._last.status == "completed"), "A cancelled run stops."
-        successors = Counter(
-            (run.previous_id, run.place) for run in self._runs.values() if run.trigger == "repeat"
-        )
+        timed_out = [run for run in self._runs.values() if run.has_timed_out]
+        assert all(run.status != "completed" for run in timed_out), "A run that has timed out stops."
+        successors = Counter((run.previous_id, run.place) for run in self._runs.values() if run.is_next_run)
         assert successors == {
             (run.id, Place(run.place.path, run.place.round + 1)): 1
             for run in self._runs.values()
@@ -581,16 +655,12 @@ class LinkedCase:
                         self._check_whole(Place(path, number + 1))
 
     async def _check_values(self) -> None:
-        runs = self._flow.runs
         for chain_id, sent in self._sent.items():
             received: dict[Place, str] = {}
             for run in (run for run in self._runs.values() if run.chain_id == chain_id):
-                value = (await runs.results(str(run.id)))["inbox"]
+                value = await self._engine.read_received(run.id, "inbox")
                 assert self._read.get(run.id, value) == value, "A task gets the value that its run shows."
                 if value is not None:
                     assert received.setdefault(run.place, value) == value, "A rerun keeps its value."
-            unread = [
-                each["value"]
-                for each in (await runs.get(f"{chain_id}/unread-values?sort=created_at"))["items"]
-            ]
+            unread = await self._engine.list_unread(chain_id)
             assert [*received.values(), *unread] == sent, "Each value is received once, in order, or unread."

@@ -1,6 +1,6 @@
 """Random step graphs with failures, cancellations, approvals and reruns, and the properties that they keep.
 
-A `Case` plays against an `Engine`, which is the pure model or the real system. It acts as the tasks, the
+A `Case` plays against an `Engine`, which is the pytest fixture or the server. It acts as the tasks, the
 people and the outside service. It judges effects by that service's `Ledger`, and approvals by those it gave.
 
 It also draws pivots, sent values, outcomes that are copied late, retention, and a newer run of the same key.
@@ -215,6 +215,8 @@ class Case:
         self._receiving = {step.step_id for step in definition.steps if step.tool_id == "receive"}
         self._ordinary = {s.step_id for s in definition.steps if s.condition in ("success", "any")}
         self.trace: list[object] = []
+        self._key_numbers: dict[str, int] = {}
+        """By order of appearance, so that the keys of two engines can be compared."""
         self._run = _Run()
         self._ledger = Ledger()
         self._keys: dict[Job, str] = {}
@@ -374,7 +376,11 @@ class Case:
         self._was_overruled |= self._is_past_pivot and not (run.request.failed and not run.request.pivots)
         while True:
             state = await engine.settle()
-            self.trace.append((state.status, state.steps, sorted(state.running), state.cancellation))
+            numbers = self._key_numbers
+            running = [
+                (job, numbers.setdefault(key, len(numbers))) for job, key in sorted(state.running.items())
+            ]
+            self.trace.append((state.status, state.steps, running, state.cancellation))
             self.trace.append((list(state.owed), state.held, state.unknown))
             for key in self._receiving - self._ordinary:
                 if state.steps[key] is StepStatus.COMPLETED and self._statuses.get(key) is StepStatus.WAITING:

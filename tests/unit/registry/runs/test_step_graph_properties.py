@@ -1,32 +1,46 @@
 """Properties of the step graph over any graph and any states."""
 
-import asyncio
 from random import Random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.registry.lifecycle.states import STEPS, RunVerb, StepStatus, StepVerb
 from runlane_sdk._engine.run_state import RunState, decide_run_end
 from runlane_sdk._engine.start_conditions import ready_steps, unreachable_steps
 from runlane_sdk._engine.step_graph import Step
+from tests.support.registry.inline_engines import InlineEngine, InlineLinkedEngine
+from tests.support.registry.linked_cases import LinkedCase
+from tests.support.registry.seeds import list_seeds, name_batch, split_seeds
 from tests.support.registry.step_cases import Case
-from tests.support.registry.step_model import ModelEngine
 
 
-@settings(max_examples=300, deadline=None)
-@given(st.randoms(use_true_random=True))
-def test_run_means_the_same_when_it_fails_is_cancelled_or_is_rerun(rng: Random) -> None:
+def list_batches(variable: str, default: int, *, fast: int) -> list[object]:
+    """Return batches of seeds, of which all except the `fast` first seeds are slow tests."""
+    seeds = list_seeds(variable, default)
+    return [
+        *split_seeds(seeds[:fast], 50),
+        *(pytest.param(batch, marks=pytest.mark.slow) for batch in split_seeds(seeds[fast:], 500)),
+    ]
+
+
+@pytest.mark.parametrize("seeds", list_batches("LEDGER_CASES", 10_000, fast=200), ids=name_batch)
+async def test_ledger_balances_when_a_run_fails_is_cancelled_or_is_rerun(seeds: range) -> None:
     """`Case` asserts the properties after each event."""
-    asyncio.run(Case(rng).play(ModelEngine()))
-
-
-@pytest.mark.slow
-async def test_ledger_balances_in_ten_thousand_cases() -> None:
-    for seed in range(10_000):
+    for seed in seeds:
         try:
-            await Case(Random(seed)).play(ModelEngine())
+            await Case(Random(seed)).play(InlineEngine())
+        except AssertionError as error:
+            error.add_note(f"Seed: {seed}")
+            raise
+
+
+@pytest.mark.parametrize("seeds", list_batches("LINKED_LEDGER_CASES", 2_000, fast=50), ids=name_batch)
+async def test_ledger_balances_with_children_and_chains(seeds: range) -> None:
+    for seed in seeds:
+        try:
+            await LinkedCase(Random(seed), InlineLinkedEngine()).play()
         except AssertionError as error:
             error.add_note(f"Seed: {seed}")
             raise
