@@ -29,6 +29,15 @@ _LOCK: Final = f"""
 SELECT chain_id IS NULL OR {IS_LAST} FROM job_histories WHERE workspace_id = $1 AND id = $2 FOR NO KEY UPDATE
 """  # noqa: S608
 
+_PENDING_STOPS: Final = """
+WITH RECURSIVE line AS (
+  SELECT id, parent_id, cancel_request FROM job_histories WHERE workspace_id = $1 AND id = $2
+  UNION ALL
+  SELECT h.id, h.parent_id, h.cancel_request FROM line JOIN job_histories h ON h.id = line.parent_id
+)
+SELECT id FROM line WHERE cancel_request IS NOT NULL
+"""
+
 
 async def find_latest(conn: Connection, workspace_id: UUID, run_id: UUID) -> UUID:
     """Return the latest run of a run's chain, or `run_id` itself if it belongs to none or does not exist."""
@@ -71,3 +80,9 @@ async def nudge_parents(conn: Connection, parent_ids: Iterable[UUID | None]) -> 
     """Wake the parents of runs that have just ended. None stands for a run without one."""
     if workflow_ids := [names.run_workflow_id(each) for each in set(parent_ids) if each]:
         await commands.nudge_nowait(conn, workflow_ids)
+
+
+async def nudge_pending_stops(conn: Connection, workspace_id: UUID, run_id: UUID) -> None:
+    """Wake a run and its ancestors if they have a pending request to stop, which may now be decided."""
+    if rows := await conn.fetch(_PENDING_STOPS, workspace_id, run_id):
+        await commands.nudge_nowait(conn, [names.run_workflow_id(row["id"]) for row in rows])

@@ -23,7 +23,9 @@ _RUN_ENDS: Final = {RunVerb.COMPLETE: "completed", RunVerb.FAIL: "failed", RunVe
 def advance_run(store: RunStore, run: InlineRun) -> None:
     """Make every change to a run that is possible before another task ends."""
     while run.is_open:
-        copy_reports(run)
+        for step in run.steps.values():
+            if step.status is StepStatus.RUNNING:
+                copy_reports(run, step)
         state = _check_waits(store, run)
         plan = plan_advance(load_work(store, run) if run.pending_stop else state)
         _apply_plan(store, run, plan)

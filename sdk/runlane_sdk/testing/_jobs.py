@@ -44,19 +44,15 @@ def admit_jobs(run: InlineRun, step: InlineStep, list_inventory: ListInventory) 
     apply_fail_fast(run, step)
 
 
-def copy_reports(run: InlineRun) -> None:
-    """End the jobs whose tasks have ended."""
-    for step in run.steps.values():
-        if not (step.is_open and step.jobs):
-            continue
-        needs_result = step.is_pivot or step.id in run.program.undone
-        for job in step.list_jobs(JobStatus.IN_PROGRESS):
-            if not (report := job.report):
-                continue
+def copy_reports(run: InlineRun, step: InlineStep) -> None:
+    """End the jobs of a step whose tasks have ended."""
+    needs_result = step.is_pivot or step.id in run.program.undone
+    for job in step.list_jobs(JobStatus.IN_PROGRESS):
+        if report := job.report:
             hides_effect = report.reason == TASK_SKIPPED and needs_result and job.possible_effects
             job.end(Outcome(TASK_FAILED, SKIPPED_AFTER_EFFECT) if hides_effect else report)
-        if step.definition.task:
-            apply_fail_fast(run, step)
+    if step.definition.task:
+        apply_fail_fast(run, step)
 
 
 def apply_fail_fast(run: InlineRun, step: InlineStep) -> None:

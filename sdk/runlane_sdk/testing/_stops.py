@@ -16,6 +16,7 @@ from runlane_sdk._engine.run_state import RunState
 from runlane_sdk._engine.step_graph import StepStatus, find_loose_ends
 from runlane_sdk.outcomes import CancelOutcome
 from runlane_sdk.testing._children import copy_child_outcomes, list_open_children
+from runlane_sdk.testing._jobs import copy_reports
 from runlane_sdk.testing._runs import InlineRun, InlineStep, Job, JobStatus, Stop
 from runlane_sdk.testing._states import load_state, load_steps
 from runlane_sdk.testing._store import RunStore
@@ -99,6 +100,7 @@ def stop_steps(store: RunStore, run: InlineRun, stops: Sequence[StepStop]) -> No
             step.cancel_jobs(JobStatus.PENDING)
             step.is_cancelling = True
         else:
+            copy_reports(run, step)
             step.cancel_jobs(JobStatus.PENDING, JobStatus.IN_PROGRESS)
             run.close_step(step, StepStatus.CANCELLED, store.world.now)
 

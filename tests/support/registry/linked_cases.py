@@ -418,6 +418,10 @@ class LinkedCase:
         if not (tasks or waiting):
             await self._release()
             return False
+        # Calling off a child is a fault too, because it can interrupt a task and so leave an undo owed.
+        others = [each for each in waiting if not each[1].startswith("stop")]
+        if not has_faults and (tasks or others):
+            waiting = others
         # An approval that calls off a child mostly comes late, so that the child has had effects by then.
         weights = [1.0] * len(tasks) + [0.2 if step_id.startswith("stop") else 1 for _, step_id in waiting]
         moves: list[Any] = [*tasks, *waiting]

@@ -222,6 +222,22 @@ async def test_cancellation_waits_for_a_childs_running_pivot(
     assert await flow.state() == (status, [])
 
 
+@pytest.mark.parametrize(("has_shipped", "cancellation"), [(True, "too_late"), (False, None)])
+async def test_pending_cancellation_is_decided_before_the_child_ends(
+    flow: Flow, has_shipped: bool, cancellation: str | None
+) -> None:
+    await flow.save("kid", SHIPMENT | {"report": echo("gate", when="always")})
+    await flow.start(kid=call())
+    (ship,) = await flow.claim()
+    assert (await flow.post("cancel")).json()["outcome"] == "pending"
+    await flow.advance()
+
+    await (flow.queue.complete(ship.ref) if has_shipped else _refuse(flow, ship))
+
+    assert await _statuses(flow) == ["running"]
+    assert (await flow.runs.get(flow.id))["cancellation"] == cancellation
+
+
 async def test_child_before_its_pivot_can_be_cancelled(flow: Flow) -> None:
     await flow.save("kid", {"gate": GATE, "ship": echo("gate") | {"pivot": True}})
     await flow.start(charge=CHARGE, refund=REFUND, kid=call("charge"))

@@ -63,6 +63,28 @@ async def test_stopping_is_too_late_if_the_running_pivot_completes(
     assert "too late" in run["status_text"]
 
 
+async def test_first_element_of_a_pivot_decides_a_pending_cancellation(flow: Flow) -> None:
+    await flow.start([1, 2], ship=echo() | {"for_each": "list", "pivot": True})
+    first, _ = await flow.claim()
+    await stop(flow, "cancel")
+    await flow.advance()
+
+    await flow.queue.complete(first.ref)
+
+    await flow.advance()
+    assert (await flow.runs.get(flow.id))["cancellation"] == "too_late"
+
+
+async def test_task_that_ended_just_before_a_cancellation_is_not_repeated(flow: Flow) -> None:
+    await flow.start(None, charge=CHARGE, mail=echo("charge", value="mail"))
+    await flow.complete()
+    assert (await flow.post("cancel")).json()["outcome"] == "cancelled"
+
+    await flow.rerun(failed=True)
+
+    assert await list_kinds(flow) == ["mail"]
+
+
 async def test_pivot_in_back_off_keeps_its_retry_through_a_cancellation(flow: Flow) -> None:
     await flow.queue.fail((await start_shipping(flow)).ref, transient=True)
 
