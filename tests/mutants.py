@@ -9,12 +9,13 @@ each one, and add a test if it changes an outcome.
 """
 
 import ast
+import difflib
 import json
 import shutil
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -138,23 +139,36 @@ def run_mutmut(*arguments: str) -> None:
     subprocess.run([Path(sys.executable).with_name("mutmut"), *arguments], cwd=_FOLDER, check=True)
 
 
+def describe_mutants(path: Path, names: Sequence[str]) -> Iterator[str]:
+    """Yield the name of each mutant in a mutated file, with the lines in which it differs."""
+    lines = path.read_text().splitlines()
+    bodies = {
+        node.name: [line.strip() for line in lines[node.lineno : node.end_lineno]]
+        for node in ast.walk(ast.parse("\n".join(lines)))
+        if isinstance(node, ast.FunctionDef)
+    }
+    for name in names:
+        function = name.rpartition(".")[2]
+        changes = difflib.ndiff(bodies[f"{function.rpartition('_')[0]}_orig"], bodies[function])
+        yield "\n    ".join([name, *(line for line in changes if line[0] in "+-")])
+
+
 def report(patterns: Sequence[str]) -> bool:
     """Print the survivors and each module's score, and return whether enough mutants were killed."""
     total = Counter[str]()
     killed = Counter[str]()
     for module in MODULES:
-        results = json.loads((_FOLDER / f"mutants/runlane_sdk/{module}.py.meta").read_text())
-        for name, exit_code in results["exit_code_by_key"].items():
-            if not patterns or any(pattern in name for pattern in patterns):
-                total[module] += 1
-                killed[module] += exit_code in _KILLED_EXIT_CODES
-                if exit_code not in _KILLED_EXIT_CODES:
-                    print("Survived:", name)
-    for module, count in total.items():
+        path = _FOLDER / f"mutants/runlane_sdk/{module}.py"
+        exit_codes = json.loads(path.with_suffix(".py.meta").read_text())["exit_code_by_key"]
+        names = [name for name in exit_codes if not patterns or any(each in name for each in patterns)]
+        survivors = [name for name in names if exit_codes[name] not in _KILLED_EXIT_CODES]
+        print(*describe_mutants(path, survivors), sep="\n")
+        total[module] = len(names)
+        killed[module] = len(names) - len(survivors)
+    for module, count in (+total).items():
         print(f"{module}: {killed[module]} of {count} killed")
     share = killed.total() / max(1, total.total())
     print(f"{killed.total()} of {total.total()} mutants were killed ({share:.1%}).")
-    print("To see a survivor, run `../../.venv/bin/mutmut show NAME` in .tools/mutants.")
     return share >= MIN_KILLED_SHARE
 
 

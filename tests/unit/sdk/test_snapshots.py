@@ -15,6 +15,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import pydantic
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, RootModel, SecretStr, TypeAdapter
 
@@ -200,6 +201,27 @@ def test_hidden_parts_are_stored_only_on_request() -> None:
         assert take_snapshot(value) is None
         restored = restore_snapshot(take_snapshot(value, with_hidden=True) or "", (), sys.modules.get)
         assert (restored, vars(restored)) == (value, vars(value))
+
+
+def test_attribute_that_was_never_set_is_not_hidden() -> None:
+    class Lazy(BaseModel):
+        _client: object = PrivateAttr()
+
+    @dataclass
+    class Unfinished:
+        later: int = field(init=False)
+
+    assert take_snapshot(Lazy())
+    assert take_snapshot(Unfinished())
+
+
+def test_excluded_field_of_a_dataclass_is_hidden() -> None:
+    @pydantic.dataclasses.dataclass
+    class Login:
+        password: str = Field(default="", exclude=True)
+
+    assert take_snapshot(Login())
+    assert take_snapshot(Login("secret")) is None
 
 
 def test_cached_property_is_not_stored() -> None:

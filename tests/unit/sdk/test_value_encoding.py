@@ -3,7 +3,7 @@
 import json
 import math
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from decimal import Decimal
@@ -21,6 +21,7 @@ from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
+    Json,
     PrivateAttr,
     RootModel,
     SecretStr,
@@ -115,6 +116,14 @@ class Positive(BaseModel):
     user_name: str = Field(alias="userName")
     count: int = Field(default=0, gt=0)
     tags: frozenset[int] = frozenset()
+
+
+class Frozen(BaseModel, frozen=True):
+    item_name: str = Field(alias="itemName")
+    extra: Json[Any]
+
+    def __hash__(self) -> int:
+        return hash(self.item_name)
 
 
 class Tags(RootModel[set[int]]):
@@ -225,6 +234,7 @@ def test_codec_lists_the_classes_that_its_type_mentions() -> None:
         (Annotated[int, AfterValidator(lambda value, info: value)], True),
         (Annotated[int, AfterValidator(partial(abs))], True),
         (Annotated[str, StringConstraints(to_lower=True)], True),
+        (Annotated[Any, Field(gt=0)], False),
         *((each, False) for each in (Line, Printed, Untyped, AnyUrl, deque[int], OrderedDict[str, int])),
     ],
 )
@@ -526,12 +536,9 @@ def test_model_is_written_in_a_form_that_it_can_read(value: BaseModel, stored: o
 
 
 def test_consumed_iterator_is_not_written_again_as_empty() -> None:
-    @dataclass
-    class Lazy:
-        numbers: Iterator[int]
-        printed: Printed
+    declared = ValueType(tuple[list[int], Printed])
 
-    error = catch(ValueType(list[Printed]).dump, (Lazy(iter([1]), Printed(day=date(2027, 1, 1))),), "event")
+    error = catch(declared.dump, (iter([1]), Printed(day=date(2027, 1, 1))), "event")
 
     assert error.code == "work.event"
 
@@ -591,3 +598,50 @@ def test_callers_snapshot_adds_details_but_bypasses_no_validation() -> None:
         assert declared.refine(validated, take_snapshot(other)) is validated
     for snapshot in (None, "no JSON"):
         assert declared.refine(validated, snapshot) is validated
+
+
+def test_callers_snapshot_may_name_a_class_that_has_moved() -> None:
+    snapshot = (take_snapshot(Color.RED) or "").replace(__name__, "moved")
+
+    assert ValueType(Color).restore_declared(snapshot) is Color.RED
+
+
+def test_wrong_result_does_not_become_none() -> None:
+    assert isinstance(catch(ValueType(int | None).dump_result, "a"), WrongType)
+    assert isinstance(catch(ValueType(int | None).convert_given, "a", "value", "step.value"), WrongType)
+
+
+def test_plain_payload_is_checked_against_its_validators() -> None:
+    declared = ValueType(Annotated[int, AfterValidator(lambda number: 2 * number)])
+
+    assert catch(declared.dump, 1, "payload").code == "work.payload"
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "stored"),
+    [
+        (Renamed, Renamed(count=1), {"total": 1}),
+        (Untyped, {(1, 2): 3}, {"1,2": 3}),
+        (set[bytes], {b"\xff"}, ["_w=="]),
+        (set[Frozen], {Frozen(itemName="a", extra="[1]")}, [{"itemName": "a", "extra": "[1]"}]),
+    ],
+)
+def test_result_that_only_its_snapshot_restores_is_still_shown_as_plain_json(
+    annotation: object, value: object, stored: object
+) -> None:
+    assert ValueType(annotation).dump_result(value)[0] == stored
+
+
+def test_result_is_not_restored_as_a_similar_class() -> None:
+    twin = type("Square", (Square,), {"__module__": __name__})
+
+    assert catch(ValueType(Untyped).dump_result, twin(2)).code == "work.result"
+
+
+@pytest.mark.parametrize("value", [nest(MAX_DEPTH + 2, lambda each: [each]), {"\0"}], ids=["deep", "nul"])
+def test_error_names_what_could_not_be_stored(value: object) -> None:
+    declared = ValueType(Untyped)
+
+    assert catch(declared.dump_result, value).code == "work.result"
+    assert catch(declared.dump, value, "event").code == "work.event"
+    assert catch(declared.dump_sent, value).code == "work.value"
