@@ -119,7 +119,7 @@ def _describe_job(job: Job) -> dict[str, Any]:
 
 
 class InlineApi:
-    """The engine. `run_task` executes one task of a run, if there is one, and returns whether it did."""
+    """The engine. `run_task` executes the next tasks of a run, and returns whether there were any."""
 
     def __init__(self, runs: RunStore, run_task: Callable[[InlineRun], bool]) -> None:
         self._runs = runs

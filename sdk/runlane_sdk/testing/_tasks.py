@@ -3,7 +3,8 @@
 import asyncio
 import json
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final, Protocol
@@ -89,6 +90,13 @@ def list_tasks(run: InlineRun) -> list[JobTask]:
     return tasks
 
 
+def _start_ready_tasks(run: InlineRun) -> None:
+    """By the time a task fails, a worker has started those that were ready beside it."""
+    for task in list_tasks(run):
+        if task.step.definition.task and not task.step.options.get("fail_fast"):
+            task.job.status = JobStatus.IN_PROGRESS
+
+
 class TaskRunner:
     """Calls the functions of steps. Retries, snoozes and scans take no time."""
 
@@ -99,23 +107,34 @@ class TaskRunner:
         """There are several if a task has done something that lets an unrelated run go on."""
 
     def run_next(self, run: InlineRun) -> bool:
-        """Execute one task of a run, unless it or a relative is executing one. Return whether it did."""
+        """Execute the tasks of a run's next step, until one of them may change what the run does.
+
+        Returns:
+            False if there is none, or if the run or a relative is already executing a task.
+        """
         if any(each.run.root is run.root for each in self.executing) or not (tasks := list_tasks(run)):
             return False
-        task = tasks[0]
+        for task in tasks:
+            if task.step is not tasks[0].step or not task.job.is_live:
+                break
+            with self._executing(task):
+                self._run(task)
+            if task.job.report and task.job.report.status is JobStatus.FAILED:
+                _start_ready_tasks(run)
+                break
+            if run.pending_stop or not task.job.report or task.job.report.reason:
+                break
+        return True
+
+    @contextmanager
+    def _executing(self, task: JobTask) -> Iterator[None]:
         self.executing.append(task)
         try:
-            self._run(task)
+            yield
         finally:
             self.executing.pop()
             if self.executing:
                 self._stub_step(self.executing[-1])
-        # By the time a task fails, a worker has started those that were ready beside it.
-        if task.job.report and task.job.report.status is JobStatus.FAILED:
-            for other in list_tasks(run):
-                if other.step.definition.task and not other.step.options.get("fail_fast"):
-                    other.job.status = JobStatus.IN_PROGRESS
-        return True
 
     def _run(self, task: JobTask) -> None:
         job = task.job

@@ -216,3 +216,24 @@ async def test_cancelled_step_leaves_other_branches_running() -> None:
     run.approve("b")
 
     assert run.wait().statuses == {"a": "cancelled", "b": "completed"}
+
+
+def test_elements_that_were_ready_beside_a_failed_one_still_execute(queue: InlineQueue) -> None:
+    queue.fail(book, PermanentError("Sold out."), times=1)
+
+    assert booking.start().wait().status == "failed"
+    assert CALLS == ["book 2", "book 3", "release 2", "release 3"]
+
+
+def test_parent_resumes_its_failed_child_and_keeps_the_completed_step(queue: InlineQueue) -> None:
+    parent = Workflow("interrupted-trip")
+    call = parent.child("stay", booking)
+    queue.fail(book, PermanentError("Sold out."), times=3)
+    run = parent.start()
+    (child,) = run.children(call)
+    with pytest.raises(ApiError, match="is a child"):
+        child.rerun(failed=True)
+
+    assert run.rerun(failed=True).status() == "completed"
+
+    assert [attempt.result for attempt in queue.attempts] == [[1, 2, 3], None, None, None]
