@@ -364,7 +364,7 @@ class LinkedCase:
     async def _pay_debts(self) -> None:
         while owing := [run for run in self._runs.values() if run.owed_undos != run.held_undos]:
             run = self._rng.choice(owing)
-            undo = next(each for each in run.owed_undos if each not in run.held_undos)
+            undo = min(set(run.owed_undos) - set(run.held_undos))  # A saved definition loses its order.
             self._compensations.add(await self._rerun(run, from_step=undo))
             await self._play_runs(has_faults=False)
 
