@@ -17,6 +17,7 @@ from activities.item_changes import ItemChanges
 from activities.runs import AdvanceInput, RunActivities, RunView
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
+from runlane.db.connection import open_connection
 from runlane.registry.jobs import attendance, watched_steps
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs.advance import AdvanceRequest
@@ -258,6 +259,35 @@ async def test_error_of_one_run_reaches_only_its_own_workflow(core: Core, databa
 
     assert [isinstance(result, RunView) for result in results] == [True, False, True]
     assert await core.pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'workflow.run.started'") == 2
+
+
+async def test_job_whose_item_is_rejected_fails_without_its_neighbour(core: Core) -> None:
+    defaults = [f"{number}{'x' * 900}" for number in range(20)]
+    rejected = echo() | {"config": {**dict.fromkeys(defaults, 1), "__runlane_defaults__": defaults}}
+
+    view = await core.advance(await core.runs.start({"bad": rejected, "good": echo()}))
+
+    assert {step.step_id: step.status for step in view.steps} == {"bad": "failed", "good": "running"}
+    assert await core.pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'workflow.run.started'") == 1
+
+
+async def test_step_that_raises_is_parked_until_it_succeeds(core: Core, database: Database) -> None:
+    run_id = await core.runs.start({"bad": echo(), "good": echo()})
+    await core.advance(run_id)
+    await core.work()
+
+    async with open_connection(database.owner) as owner:
+        await owner.execute("""
+            CREATE FUNCTION poison() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'poisoned'; END $$;
+            CREATE TRIGGER poison AFTER UPDATE ON jobs FOR EACH ROW WHEN (NEW.step_id = 'bad')
+              EXECUTE FUNCTION poison()""")
+        view = await core.advance(run_id)
+        await owner.execute("DROP FUNCTION poison CASCADE")
+
+    assert {step.step_id: step.status for step in view.steps} == {"bad": "running", "good": "completed"}
+    assert await core.pool.fetchval("SELECT array_agg(unit) FROM parked_units") == [f"{run_id}/bad"]
+    assert (await core.advance(run_id)).status is RunStatus.COMPLETED
+    assert await core.pool.fetchval("SELECT count(*) FROM parked_units") == 0
 
 
 async def test_notification_wakes_only_its_run(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,6 +19,7 @@ from runlane_sdk._engine.step_graph import (
     StepCounts,
     decide_step_end,
     exceeds_tolerance,
+    order_by_needs,
     tolerated_failures,
 )
 
@@ -374,3 +375,17 @@ def test_corrected_undo_takes_its_new_options_and_keeps_those_of_its_step() -> N
 
     assert update_undos(run, define("USD", "right"), ["refund"], {}) == define("EUR", "right")
     assert update_undos(run, define("USD", "wrong"), ["refund"], {}) is None
+
+
+def test_steps_are_ordered_after_those_that_they_need() -> None:
+    assert order_by_needs({"c": ["b"], "other": [], "b": ["a"], "a": []}) == ["other", "a", "b", "c"]
+
+
+def test_step_names_its_task_or_its_tool() -> None:
+    assert (Step("a", "task", W, task="pay").run, Step("a", "ports", W).run) == ("task:pay", "ports")
+
+
+def test_only_a_scan_with_a_tolerance_passes_hosts_on() -> None:
+    steps = [Step("a", "ports", R, tolerance="1"), Step("a", "ports", R), Step("a", "task", R, tolerance="1")]
+
+    assert [step.passes_hosts_on for step in steps] == [True, False, False]
