@@ -238,6 +238,19 @@ async def test_pending_cancellation_is_decided_before_the_child_ends(
     assert (await flow.runs.get(flow.id))["cancellation"] == cancellation
 
 
+async def test_pending_cancellation_is_decided_when_a_step_of_the_child_is_cancelled(flow: Flow) -> None:
+    await flow.save("kid", SHIPMENT)
+    await flow.start(kid=call())
+    await flow.claim()
+    assert (await flow.post("cancel")).json()["outcome"] == "pending"
+    (child,) = await _children(flow)
+
+    await flow.runs.post(f"runs/{child['id']}/steps/gate/cancel")
+
+    assert await _statuses(flow) == ["running"]
+    assert (await flow.runs.get(flow.id))["cancellation"] is None
+
+
 async def test_child_before_its_pivot_can_be_cancelled(flow: Flow) -> None:
     await flow.save("kid", {"gate": GATE, "ship": echo("gate") | {"pivot": True}})
     await flow.start(charge=CHARGE, refund=REFUND, kid=call("charge"))

@@ -1,13 +1,16 @@
 """Pivots, cancellations that may come too late, and what a person can do after either."""
 
 from typing import Any
+from uuid import UUID
 
 import pytest
 
 from runlane.registry.automation.timeouts import fail_run
 from runlane.work.model import ClaimedItem
+from runlane_sdk import RunHandle
 from tests.support.api_harness import assert_problem
 from tests.support.console.client import signed_in, text_of
+from tests.support.registry.applications import ServerClient
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.task_steps import echo
 
@@ -253,3 +256,28 @@ async def test_tolerated_pivot_with_an_unknown_outcome_is_listed_until_it_is_rec
 
     assert recorded.json()["unknown_pivots"] == []
     assert_problem(await flow.post("rerun", failed=True), 409, "run.not_failed")
+
+
+async def test_sdk_cancels_a_step_records_a_pivot_and_reruns(flow: Flow) -> None:
+    ship = await start_shipping(flow)
+    run = RunHandle(UUID(flow.id), ServerClient(flow.runs.caller))
+
+    await run.acancel_step("mail", "The address is wrong.")
+    await flow.queue.fail(ship.ref, reason="timeout")
+    assert await flow.state() == ("failed", ["refund"])
+    await run.asettle("ship", "The carrier has it.", took_effect=True, result="Parcel 7")
+    flow.id = str((await run.arerun(failed=True)).id)
+
+    (mail,) = await flow.complete()
+    assert await flow.arguments(mail) == {"value": "Parcel 7"}
+    assert await flow.state() == ("completed", [])
+
+
+async def test_sdk_settles_a_held_undo(flow: Flow) -> None:
+    await flow.queue.complete((await start_shipping(flow)).ref)
+    await flow.crash()
+    assert await flow.state() == ("failed", ["refund"])
+
+    await RunHandle(UUID(flow.id), ServerClient(flow.runs.caller)).asettle("refund", "Mailed by hand")
+
+    assert await flow.state() == ("failed", [])

@@ -191,14 +191,13 @@ def test_undo_is_settled_without_an_outcome_and_a_pivot_with_one() -> None:
 
     check_settlement("refund", loose, has_outcome=False)
     check_settlement("ship", loose, has_outcome=True)
-    for step_id, ends, has_outcome, *refusal in [
-        ("refund", loose, True, "step.outcome_known", "has: ship, mail."),
-        ("refund", none, True, "step.outcome_known", "has: none."),
-        ("ship", loose, False, "step.outcome", "--no-effect", "took_effect"),
-        ("other", loose, False, "step.not_owed", "run: refund, release."),
-        ("other", none, False, "step.not_owed", "run: nothing."),
-    ]:
-        assert_refused(partial(check_settlement, step_id, ends, has_outcome=has_outcome), *refusal)
+    record = partial(check_settlement, has_outcome=True)
+    settle = partial(check_settlement, has_outcome=False)
+    assert_refused(partial(record, "refund", loose), "step.outcome_known", "has: ship, mail.")
+    assert_refused(partial(record, "refund", none), "step.outcome_known", "has: none.")
+    assert_refused(partial(settle, "ship", loose), "step.outcome", "--no-effect", "took_effect")
+    assert_refused(partial(settle, "other", loose), "step.not_owed", "run: refund, release.")
+    assert_refused(partial(settle, "other", none), "step.not_owed", "run: nothing.")
 
 
 def test_one_of_several_unknown_elements_must_be_named() -> None:
