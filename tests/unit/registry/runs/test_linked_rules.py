@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 
-from runlane_sdk import InvalidInput
+from runlane_sdk import InvalidInput, Workflow
 from runlane_sdk._engine.input_types import InputValidation
 from runlane_sdk._engine.linked_runs import ChildOutcome, PassedInput, count_burst
 from runlane_sdk._values.snapshots import take_snapshot
@@ -143,3 +143,15 @@ def test_effect_of_a_child_that_is_no_saga_stands() -> None:
 
 def test_wait_begins_a_new_burst() -> None:
     assert (count_burst(5, has_waited=True), count_burst(5, has_waited=False)) == (1, 6)
+
+
+def test_next_input_counts_as_validated_if_a_python_step_has_returned_it() -> None:
+    loop = Workflow("counting", Line)
+
+    @loop.repeat
+    def again(count: int) -> Line | None:
+        return Line(count + 1)
+
+    given = PassedInput.for_next_run(loop.parse(), {"count": 1}, take_snapshot(Line(1)))
+
+    assert given.validation.by == "worker"

@@ -262,3 +262,153 @@ def test_unused_clean_up_is_armed_again_below_a_repeated_step() -> None:
     alert = task("alert", "a", status=SKIPPED, condition=Condition.FAILURE)
 
     assert plan_rerun([done("a"), alert, done("b")], "a").repeated == {"a", "alert"}
+
+
+def approval(step_id: str, *needs: str, status: StepStatus) -> Step:
+    return Step(step_id, "approval", status, needs)
+
+
+PRICED = done("price", tolerance="1", has_failed_jobs=True)
+TOTAL = done("total", "price")
+RETRIED_BELOW = [
+    task("a", status=FAILED),
+    undo("a", SKIPPED),
+    task("b", "a", status=SKIPPED, is_resumed=True),
+]
+UNLOCK = task("unlock", "a", status=FAILED, condition=Condition.ALWAYS)
+
+
+@pytest.mark.parametrize(
+    ("steps", "options", "repeated", "resumed"),
+    [
+        pytest.param(
+            [
+                approval("gate", status=COMPLETED),
+                task("b", "gate", status=FAILED, is_pivot=True, has_results=True),
+            ],
+            {"failed": True},
+            {"gate", "b"},
+            {"b"},
+            id="a pivot goes on after its approval",
+        ),
+        pytest.param(
+            [done("a"), task("b", "a", status=FAILED, is_pivot=True, has_unknown_outcome=True)],
+            {"from_step": "a"},
+            {"a", "b"},
+            set(),
+            id="an unknown pivot is tried again",
+        ),
+        pytest.param(RETRIED_BELOW, {"failed": True}, {"a", "undo_a", "b"}, {"b"}, id="kept jobs stay kept"),
+        pytest.param(
+            [*RETRIED_BELOW[:2], replace(RETRIED_BELOW[2], is_pivot=True, has_results=True)],
+            {"failed": True, "pivots": ["b"]},
+            {"a", "undo_a", "b"},
+            set(),
+            id="a named pivot is repeated whole",
+        ),
+        pytest.param(
+            [
+                done("a"),
+                task("b", status=FAILED),
+                task("c", "a", "b", status=SKIPPED),
+                task("d", "b", status=SKIPPED),
+            ],
+            {"from_step": "a"},
+            {"a", "b", "c", "d"},
+            {"b"},
+            id="a failed step that is needed",
+        ),
+        pytest.param(
+            [task("a", status=FAILED), UNLOCK],
+            {"from_step": "unlock"},
+            {"unlock"},
+            set(),
+            id="clean-up alone",
+        ),
+        pytest.param([done("a"), UNLOCK], {"failed": True}, {"unlock"}, {"unlock"}, id="failed clean-up"),
+        pytest.param(
+            [done("a"), UNLOCK, undo("unlock", SKIPPED)],
+            {"failed": True},
+            {"unlock", "undo_unlock"},
+            set(),
+            id="failed clean-up with an undo",
+        ),
+        pytest.param(
+            [task("a", status=FAILED), task("b", status=FAILED)],
+            {"from_step": "a", "failed": True},
+            {"a", "b"},
+            {"b"},
+            id="only the named step starts anew",
+        ),
+        pytest.param(
+            [PRICED, TOTAL, approval("gate", "total", status=SKIPPED), task("pay", "gate", status=SKIPPED)],
+            {"failed": True},
+            {"price"},
+            {"price"},
+            id="a skipped approval above no repeated work",
+        ),
+        pytest.param(
+            [
+                PRICED,
+                TOTAL,
+                approval("gate", "total", status=COMPLETED),
+                done("pay", "price", "gate", for_each="price"),
+            ],
+            {"failed": True},
+            {"price", "gate", "pay"},
+            {"price", "pay"},
+            id="a given approval",
+        ),
+        pytest.param(
+            [
+                *(PRICED, done("rules"), approval("gate", "rules", status=SKIPPED)),
+                done("pay", "price", "gate", for_each="price", condition=Condition.ANY),
+            ],
+            {"failed": True},
+            {"price", "pay"},
+            {"price", "pay"},
+            id="an approval that was skipped for another reason",
+        ),
+    ],
+)
+def test_rerun_repeats_and_resumes_exactly_these_steps(
+    steps: list[Step], options: dict[str, Any], repeated: set[str], resumed: set[str]
+) -> None:
+    plan = plan_rerun(steps, **options)
+
+    assert (plan.repeated, plan.resumed) == (repeated, resumed)
+
+
+def test_rerun_that_goes_forward_takes_over_no_held_undo() -> None:
+    assert decide_rerun(end(HELD), FROM_FAILURE).owed_undos == []
+
+
+def receive(step_id: str, *needs: str) -> Step:
+    return Step(step_id, "receive", COMPLETED, needs, has_results=True)
+
+
+REFUNDED = [done("bill"), undo("bill", COMPLETED, has_results=True)]
+
+
+@pytest.mark.parametrize(
+    ("steps", "options", "is_renewed"),
+    [
+        ([done("bill"), receive("paid", "bill")], {"from_step": "paid"}, True),
+        ([done("bill"), receive("paid", "bill")], {"from_step": "bill"}, True),
+        (
+            [done("bill"), receive("paid", "bill"), task("b", "paid", status=FAILED)],
+            {"from_step": "paid"},
+            True,
+        ),
+        (
+            [done("bill"), receive("paid", "bill"), task("b", "paid", status=FAILED)],
+            {"from_step": "bill"},
+            False,
+        ),
+        ([*REFUNDED, receive("paid", "bill"), task("b", "paid", status=FAILED)], {"failed": True}, True),
+    ],
+)
+def test_value_is_asked_for_again_only_if_its_step_is_named_or_its_question_is_new(
+    steps: list[Step], options: dict[str, Any], is_renewed: bool
+) -> None:
+    assert ("paid" in plan_rerun(steps, **options).renewed) == is_renewed

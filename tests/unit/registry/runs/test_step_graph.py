@@ -389,3 +389,19 @@ def test_only_a_scan_with_a_tolerance_passes_hosts_on() -> None:
     steps = [Step("a", "ports", R, tolerance="1"), Step("a", "ports", R), Step("a", "task", R, tolerance="1")]
 
     assert [step.passes_hosts_on for step in steps] == [True, False, False]
+
+
+@pytest.mark.parametrize(("for_each", "tool_id"), [("price", "task"), (None, "approval")])
+def test_join_passes_other_branches_that_were_skipped_beside_a_tolerated_failure(
+    for_each: str | None, tool_id: str
+) -> None:
+    small, large, review = branches(C, S, S)
+    price = Step("price", "task", C, tolerance="1", task="t", has_failed_jobs=True)
+    steps = [
+        price,
+        small,
+        replace(large, needs=("price",), for_each=for_each),
+        replace(review, tool_id=tool_id),
+    ]
+
+    assert ready_steps(RunState([*steps, PAY])) == [PAY]
