@@ -79,6 +79,8 @@ class _Progress:
     passed_pivots: set[str] = field(default_factory=set)
     running_pivots: set[str] = field(default_factory=set)
     """In these two, a child's pivot counts as that of the step which has called the child."""
+    awaits_failure: bool = False
+    """Whether a descendant is failing, so that the step which has called it may be about to fail."""
 
 
 def plan_cancellation(run: RunState, request: StopRequest = StopRequest.CANCEL) -> CancelPlan:
@@ -171,9 +173,12 @@ def _measure_progress(run: RunState) -> _Progress:
 def _add_child(progress: _Progress, step_id: str, child: RunState) -> None:
     """Count a child that can be stopped like a task that has not started, and any other like one that has.
 
-    A child that may repeat can always be stopped, even past a pivot, because its chain can.
+    A child that may repeat can always be stopped, even past a pivot, because its chain can. It completes its
+    current run, and its step then becomes a pivot of the parent. The parent's undos are therefore held (see
+    `list_unwanted`), and a run that owes an undo ends as failed.
     """
     own = _measure_progress(child)
+    progress.awaits_failure |= own.awaits_failure or _is_failing(child)
     plan = _plan_for_run(child, own, is_timeout=False)
     if plan.outcome is CancelOutcome.CANCELLED or _predict_chain_stop(child) is not None:
         progress.whole.discard(step_id)
@@ -183,6 +188,14 @@ def _add_child(progress: _Progress, step_id: str, child: RunState) -> None:
         progress.passed_pivots.add(step_id)
     elif own.running_pivots:
         progress.running_pivots.add(step_id)
+
+
+def _is_failing(run: RunState) -> bool:
+    """Return whether a run is only cleaning up after a failure, or may be after its next pass."""
+    if can_complete(run.steps):
+        decisive = [step for step in run.running if step.is_admitted and (step.is_pivot or step.is_child)]
+        return any(run.live_jobs.get(step.step_id) == _NO_JOBS for step in decisive)
+    return is_saga(run.steps) or not any(step.is_open and not step.is_clean_up for step in run.steps)
 
 
 def _plan_for_run(run: RunState, progress: _Progress, *, is_timeout: bool) -> CancelPlan:
@@ -220,7 +233,9 @@ def _plan_if_late(run: RunState, progress: _Progress) -> CancelPlan | None:
     awaits_next_run = run.chain is not None and decide_run_end(run) is RunVerb.COMPLETE
     if not left and (has_clean_up or run.pending_stop or awaits_next_run):
         return replace(_build_plan(CancelAction.REFUSE), clean_up=_predict_clean_up(run))
-    if progress.running_pivots or (is_saga(run.steps) and _may_finish_for_good(run, progress, left)):
+    may_finish = is_saga(run.steps) and _may_finish_for_good(run, progress, left)
+    # If what a request has waited for fails, the run fails, whether that was its own task or a child's.
+    if progress.running_pivots or may_finish or (run.pending_stop and progress.awaits_failure):
         return replace(_build_plan(CancelAction.DEFER), finishing=_sort_steps(run, progress.started))
     return None
 

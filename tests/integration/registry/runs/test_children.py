@@ -222,8 +222,8 @@ async def test_cancellation_waits_for_a_childs_running_pivot(
     assert await flow.state() == (status, [])
 
 
-@pytest.mark.parametrize(("has_shipped", "cancellation"), [(True, "too_late"), (False, None)])
-async def test_pending_cancellation_is_decided_before_the_child_ends(
+@pytest.mark.parametrize(("has_shipped", "cancellation"), [(True, "too_late"), (False, "pending")])
+async def test_pending_cancellation_waits_only_for_the_clean_up_of_a_failed_child(
     flow: Flow, has_shipped: bool, cancellation: str | None
 ) -> None:
     await flow.save("kid", SHIPMENT | {"report": echo("gate", when="always")})
@@ -238,17 +238,30 @@ async def test_pending_cancellation_is_decided_before_the_child_ends(
     assert (await flow.runs.get(flow.id))["cancellation"] == cancellation
 
 
-async def test_pending_cancellation_is_decided_when_a_step_of_the_child_is_cancelled(flow: Flow) -> None:
-    await flow.save("kid", SHIPMENT)
+async def test_pending_cancellation_does_not_wait_for_other_branches_of_a_failed_child(flow: Flow) -> None:
+    await flow.save("shipment", SHIPMENT)
+    await flow.save("kid", {"ship": call(workflow="shipment"), "gate": GATE})
     await flow.start(kid=call())
-    await flow.claim()
+    (ship,) = await flow.claim()
     assert (await flow.post("cancel")).json()["outcome"] == "pending"
-    (child,) = await _children(flow)
 
-    await flow.runs.post(f"runs/{child['id']}/steps/gate/cancel")
+    await _refuse(flow, ship)
 
-    assert await _statuses(flow) == ["running"]
-    assert (await flow.runs.get(flow.id))["cancellation"] is None
+    assert await flow.state() == ("cancelled", [])
+
+
+async def test_childs_pivot_that_fails_during_a_cancellation_fails_the_parent(flow: Flow) -> None:
+    await flow.save("kid", {"charge": CHARGE, "refund": REFUND, "ship": echo("charge") | {"pivot": True}})
+    await flow.start(kid=call(), alert=echo("kid", when="failure"))
+    await flow.complete()
+    (ship,) = await flow.claim()
+    assert (await flow.post("cancel")).json()["outcome"] == "pending"
+
+    await _refuse(flow, ship)
+    refunds, alerts = await flow.complete(), await flow.complete()
+
+    assert (len(refunds), len(alerts)) == (1, 1)
+    assert await flow.state() == ("failed", [])
 
 
 async def test_child_before_its_pivot_can_be_cancelled(flow: Flow) -> None:

@@ -284,3 +284,47 @@ def test_live_jobs_are_needed_only_by_a_run_that_may_stop() -> None:
     assert is_stopping(RunState([*IN_LAST_STEP.steps, failed]))
     assert list_stoppable(RunState([task("work"), child_step("call")])) == [child_step("call")]
     assert list_stoppable(RunState([*CHARGED, task("work"), unlock])) == [task("work")]
+
+
+def test_clean_up_is_expected_to_need_its_own_undo() -> None:
+    unlock = task("unlock", "work", status=WAITING, condition=Condition.ALWAYS, tolerance="1")
+
+    plan = plan_cancellation(RunState([task("work"), unlock, undo("unlock")], live_jobs={"work": UNSTARTED}))
+
+    assert plan.clean_up == ["unlock", "undo_unlock"]
+
+
+REFUSED_SHIPPING = replace(SHIPPING, status=FAILED)
+REFUNDING = RunState([done("charge"), undo("charge", StepStatus.RUNNING), REFUSED_SHIPPING])
+ALERTING = RunState([task("a", status=FAILED), task("alert", "a", condition=Condition.FAILURE)])
+
+
+@pytest.mark.parametrize(
+    ("child", "is_awaited"),
+    [
+        (REFUNDING, True),
+        (replace(REFUNDING, steps=[*REFUNDING.steps, task("mail")], live_jobs={"mail": STARTED}), True),
+        (ALERTING, True),
+        (replace(IN_PIVOT, live_jobs={"ship": LiveJobs()}), True),
+        (RunState([child_step("call")], live_jobs={"call": LiveJobs()}), True),
+        (RunState([task("ship", is_pivot=True, is_admitted=False)], live_jobs={"ship": LiveJobs()}), False),
+        (replace(IN_PIVOT, live_jobs={"ship": UNSTARTED}), False),
+        (build_parent(REFUNDING), True),
+        (replace(ALERTING, steps=[*ALERTING.steps, task("other_branch")]), False),
+        (STOPPABLE, False),
+    ],
+)
+def test_pending_request_waits_for_a_failed_child_that_only_cleans_up(
+    child: RunState, is_awaited: bool
+) -> None:
+    parent = replace(build_parent(child), children={"call": [child, STOPPABLE]})
+
+    assert plan_cancellation(parent).action is CancelAction.STOP_STEPS
+    action = plan_cancellation(replace(parent, pending_stop=StopRequest.CANCEL)).action
+    assert action is (CancelAction.DEFER if is_awaited else CancelAction.STOP_STEPS)
+
+
+def test_pivot_that_has_no_jobs_yet_can_be_stopped() -> None:
+    assert plan_cancellation(RunState([*CHARGED, replace(SHIPPING, is_admitted=False)])).stops == [
+        StepStop("ship")
+    ]
