@@ -23,6 +23,10 @@ _ADD_WORKER = """
 INSERT INTO workflow_registrations (name, worker, application, modules, spec, registered_at, live_until)
 VALUES ('report', 'old-worker', 'shop', '{}', '{}', now(), now() + interval '1 hour')
 """
+_ADD_RELEASE = """
+INSERT INTO releases (name, application, revision, modules, workflows)
+VALUES ('shop@1', 'shop', '1', '{}', '{}')
+"""
 
 
 async def read_refusal(database: Database) -> str:
@@ -87,6 +91,20 @@ async def test_run_without_a_mark_is_old_only_if_no_run_of_0_3_0_precedes_it(
     before, _marked, after = [await flow.runs.start(SAGA) for _ in range(3)]
     await change(pool, before, assignment)
     await change(pool, after, assignment)
+
+    refusal = await read_refusal(database)
+
+    assert (before in refusal, after in refusal) == (True, False)
+
+
+async def test_run_without_a_mark_is_old_only_if_no_release_precedes_it(
+    flow: Flow, pool: Pool, database: Database
+) -> None:
+    before = await flow.runs.start(SAGA)
+    await pool.execute(_ADD_RELEASE)
+    after = await flow.runs.start(SAGA)
+    await change(pool, before, VALIDATED_BY_WORKER)
+    await change(pool, after, VALIDATED_BY_WORKER)
 
     refusal = await read_refusal(database)
 

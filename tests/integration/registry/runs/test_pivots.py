@@ -7,6 +7,7 @@ import pytest
 
 from runlane.registry.automation.timeouts import fail_run
 from runlane.work.model import ClaimedItem
+from runlane.work.states import SKIPPED
 from runlane_sdk import RunHandle
 from tests.support.api_harness import assert_problem
 from tests.support.console.client import signed_in, text_of
@@ -111,6 +112,22 @@ async def test_pending_cancellation_starts_nothing_and_compensates_if_the_pivot_
     assert await flow.state() == ("failed", [])
     audited = "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'run.cancel'"
     assert await flow.runs.harness.value(audited) == 1
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "status"), [("cancel", "time out", "cancelled"), ("time out", "cancel", "failed")]
+)
+async def test_first_of_two_pending_requests_decides_how_the_run_ends(
+    flow: Flow, first: str, second: str, status: str
+) -> None:
+    ship = await start_shipping(flow, gate={"run": "approval"})
+    await stop(flow, first)
+    await stop(flow, second)
+
+    await flow.queue.fail(ship.ref, reason=SKIPPED)
+
+    assert await list_kinds(flow) == ["steps.refund"]
+    assert await flow.state() == (status, [])
 
 
 @pytest.mark.parametrize(("has_undo", "status"), [(False, "completed"), (True, "cancelled")])
