@@ -303,3 +303,22 @@ async def test_completed_run_owes_and_reports_the_undo_of_a_tolerated_job(flow: 
     await flow.rerun(from_step="refund")
     assert [await flow.key(item) for item in await flow.complete()] == [await flow.key(crashed)]
     assert await flow.state() == ("completed", [])
+
+
+async def test_rerun_skips_a_step_before_it_starts_the_join_below_it(flow: Flow) -> None:
+    gate = {"run": "approval", "needs": ["optional"]}
+    join = echo("first", "gate", when="any")
+    await flow.start(None, first=echo(), optional=echo("first"), gate=gate, join=join)
+    await flow.complete()
+    (optional,) = await flow.claim()
+    await flow.queue.fail(optional.ref, reason=SKIPPED)
+    await flow.complete()
+
+    await flow.rerun(from_step="gate")
+
+    await flow.advance()
+    is_in_order = """
+    SELECT g.closed_at < j.opened_at FROM run_steps g JOIN run_steps j USING (run_id)
+    WHERE run_id = $1 AND g.step_id = 'gate' AND j.step_id = 'join'
+    """
+    assert await flow.runs.harness.value(is_in_order, flow.id)
