@@ -23,7 +23,7 @@ from runlane_sdk._engine.reruns import (
     require_settleable,
     select_element,
 )
-from runlane_sdk._engine.step_graph import Condition, LooseEnds, Step, StepStatus
+from runlane_sdk._engine.step_graph import Condition, LooseEnds, Step, StepStatus, list_reactions
 from tests.support.registry.step_graphs import done, task, undo
 
 WAITING = StepStatus.WAITING
@@ -412,3 +412,49 @@ def test_value_is_asked_for_again_only_if_its_step_is_named_or_its_question_is_n
     steps: list[Step], options: dict[str, Any], is_renewed: bool
 ) -> None:
     assert ("paid" in plan_rerun(steps, **options).renewed) == is_renewed
+
+
+@pytest.mark.parametrize(
+    ("steps", "from_step"),
+    [(HELD, None), ([receive("a"), *HELD[1:]], "a")],
+    ids=["a task below the start", "a named value"],
+)
+def test_step_with_a_held_undo_is_not_repeated(steps: list[Step], from_step: str | None) -> None:
+    assert_refused(lambda: plan_rerun(steps, from_step), "run.not_undone", "has not been compensated")
+
+
+def test_tolerated_failures_are_retried_only_from_a_failure_without_held_undos() -> None:
+    assert plan_rerun([PRICED, *HALF_DONE], failed=True).repeated == {"price", "b"}
+    assert plan_rerun([PRICED, *HALF_DONE], "b").repeated == {"b"}
+    assert "price" not in plan_rerun([PRICED, *HELD], failed=True).repeated
+
+
+def test_failed_jobs_cannot_pass_an_approval_that_was_skipped_without_them() -> None:
+    pay = done("pay", "price", "gate", for_each="price", condition=Condition.ANY)
+    steps = [PRICED, TOTAL, approval("gate", "total", status=SKIPPED), pay]
+
+    assert_refused(lambda: plan_rerun(steps, failed=True), "run.unapproved", "'total' completed without")
+
+
+def test_step_whose_leftovers_were_undone_gets_a_new_key() -> None:
+    assert "price" in plan_rerun([PRICED, undo("price", COMPLETED, is_partial=True)], failed=True).renewed
+
+
+def test_only_approvals_above_repeated_steps_are_asked_for_again() -> None:
+    steps = [approval("gate", status=COMPLETED), done("pay", "gate"), *HALF_DONE]
+
+    assert plan_rerun(steps, failed=True).repeated == {"b"}
+
+
+def test_reactions_are_the_clean_up_tasks_that_followed_a_failure() -> None:
+    def clean_up(step_id: str, **changes: Any) -> Step:
+        return done(step_id, "a", condition=Condition.ALWAYS, **changes)
+
+    steps = [task("a", status=FAILED), clean_up("alert"), clean_up("earlier", copied_from=FIRST)]
+    steps += [
+        clean_up("pause", tool_id="wait", task=None),
+        task("b", "a", status=SKIPPED),
+        undo("a", COMPLETED),
+    ]
+
+    assert list_reactions(steps) == {"alert"}
