@@ -12,6 +12,7 @@ from uuid import UUID
 
 import asyncpg
 
+from runlane.core.tasks import StoppedDuringStartup
 from runlane.db.connection import Pool
 from runlane.processes.gateway.server import run_gateway
 from runlane.processes.temporal_workers import run_core, run_results
@@ -64,10 +65,14 @@ def is_listening(port: int) -> bool:
 async def run_core_services(settings: Settings) -> AsyncIterator[None]:
     """Run the core worker, result worker and command relay."""
     stop = asyncio.Event()
-    tasks = [
-        asyncio.create_task(run_core(settings, stop)),
-        asyncio.create_task(run_results(settings, stop)),
-    ]
+
+    async def serve(service: Awaitable[None]) -> None:
+        try:
+            await service
+        except* StoppedDuringStartup:  # A test that is skipped ends before its services have started.
+            pass
+
+    tasks = [asyncio.create_task(serve(run(settings, stop))) for run in (run_core, run_results)]
     try:
         yield
     finally:
