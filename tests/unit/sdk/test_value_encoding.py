@@ -645,3 +645,9 @@ def test_error_names_what_could_not_be_stored(value: object) -> None:
     assert catch(declared.dump_result, value).code == "work.result"
     assert catch(declared.dump, value, "event").code == "work.event"
     assert catch(declared.dump_sent, value).code == "work.value"
+
+
+def test_equal_member_does_not_hide_a_changed_one() -> None:
+    error = catch(require_unchanged, [1, Decimal(2)], [3, Decimal(2)], "result")
+
+    assert list(error.fields) == ["result.0"]

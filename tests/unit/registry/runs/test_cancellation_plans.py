@@ -16,8 +16,8 @@ from runlane_sdk._engine.cancellation import (
     plan_step_cancellation,
     plan_withdrawal,
 )
-from runlane_sdk._engine.run_state import ChainState, LiveJobs, RunState, StopRequest
-from runlane_sdk._engine.step_graph import Condition, Step, StepStatus
+from runlane_sdk._engine.run_state import ChainState, LiveJobs, RunState, StopRequest, decide_run_end
+from runlane_sdk._engine.step_graph import Condition, RunVerb, Step, StepStatus
 from tests.support.registry.step_graphs import child_step, done, task, undo
 
 WAITING = StepStatus.WAITING
@@ -328,3 +328,16 @@ def test_pivot_that_has_no_jobs_yet_can_be_stopped() -> None:
     assert plan_cancellation(RunState([*CHARGED, replace(SHIPPING, is_admitted=False)])).stops == [
         StepStop("ship")
     ]
+
+
+def test_step_that_finishes_its_jobs_still_passes_on_their_hosts() -> None:
+    run = RunState([*CHARGED, task("a"), task("b", "a", is_flowing=True)], live_jobs={"a": STARTED})
+
+    assert plan_step_cancellation(run, ["a"]) == [StepStop("a", awaits_started=True)]
+
+
+def test_cancelled_run_fails_if_the_outcome_of_its_pivot_is_unknown() -> None:
+    ship = task("ship", status=StepStatus.CANCELLED, is_pivot=True)
+
+    assert decide_run_end(RunState([ship])) is RunVerb.CANCEL
+    assert decide_run_end(RunState([replace(ship, has_unknown_outcome=True)])) is RunVerb.FAIL
