@@ -32,7 +32,7 @@ class ScanEvents(Branch):
         "scan.unanswered",
         automation.RunPayload,
         Severity.HIGH,
-        "runlane.registry.runs.service",
+        "runlane.registry.scan_jobs.run_hooks",
         outbound=True,
     )
 
