@@ -6,7 +6,7 @@ import shlex
 import signal
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -18,17 +18,19 @@ from rich.text import Text
 
 from runlane.cli.client import PROFILE_FILE
 from runlane.cli.commands.keys import LOCAL_MEMBER, create_sign_in_link
+from runlane.cli.draining import announce_drain
 from runlane.cli.errors import Cause, CommandError, ExitCode
 from runlane.cli.interrupts import until_interrupted
 from runlane.cli.output import name_workflows, note
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.core.errors import Conflict, Unavailable
-from runlane.core.processes import resolve_python
+from runlane.core.processes import kill_process, resolve_python
 from runlane.db import parking
 from runlane.db.connection import Connection, open_pool, open_transaction
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.knowledge.feeds import service as feed_service
 from runlane.knowledge.feeds.model import FEEDS
+from runlane.local.embedded.errors import StackError
 from runlane.local.embedded.processes import rotate_log
 from runlane.local.embedded.selection import WHEELS_NOTICE, uses_wheels
 from runlane.registry.definitions.service import list_definition_names
@@ -104,7 +106,7 @@ async def run_up(options: PlatformOptions, *, parent: int | None, load_feeds: bo
 
 async def _run(options: PlatformOptions, *, parent: int | None, load_feeds: bool | None) -> None:
     note(f"Starting servers and processes in {options.state_dir}…")
-    async with open_platform(options, os.environ) as platform:
+    async with AsyncExitStack() as after_stop, open_platform(options, os.environ) as platform:
         if uses_wheels(platform.stack.folder):
             note(WHEELS_NOTICE)
         await _print_endpoints(platform)
@@ -128,7 +130,23 @@ async def _run(options: PlatformOptions, *, parent: int | None, load_feeds: bool
         loops = [_show(platform), _rotate_logs(platform.stack.folder / "logs")]
         if platform.settings.work_apps:
             loops.append(_follow_notices(platform, notices, reload=options.reload))
-        await asyncio.gather(*loops)
+        try:
+            await asyncio.gather(*loops)
+        finally:  # In a task, so that the processes begin to stop meanwhile.
+            after_stop.push_async_callback(asyncio.wait, [asyncio.create_task(_follow_drain(platform))])
+
+
+async def _follow_drain(platform: Platform) -> None:
+    """Say what the stopping queue worker waits for, and pass another Ctrl-C on to it."""
+
+    def interrupt() -> None:
+        with suppress(StackError):  # It has exited.
+            kill_process(platform.stack.pid("work"), signal.SIGINT)
+
+    asyncio.get_running_loop().add_signal_handler(signal.SIGINT, interrupt)
+    url, drain_s = platform.settings.database_system_url, platform.settings.queue_drain_s
+    with suppress(StackError):
+        await announce_drain(url, platform.stack.pid("work"), drain_s, "Press Ctrl-C to interrupt them now.")
 
 
 async def _follow_notices(platform: Platform, printed: list[str], *, reload: bool) -> None:
@@ -154,7 +172,7 @@ async def _print_notices(
     for each in () if lines else releases:  # The release is printed again once the errors are gone.
         if each.workers and each.is_current:
             lines.append(f"Release       {each.name}")
-        elif each.workers and each.created_at and not reload:  # A reloading worker is only draining.
+        elif each.workers and each.created_at and not reload:  # A reload is replacing that worker.
             lines.append(
                 f"warning: A worker has the earlier release {each.name}, which new runs do not use. "
                 f"To use it, run `{format_rollback(each.application, each.name)}`."

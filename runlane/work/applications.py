@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final
+from uuid import uuid4
 
 from sqlalchemy import func, select, update
 
@@ -171,6 +172,16 @@ async def _cancel_unsubscribed(conn: Connection, name: str, stopped_at: datetime
             await cancel_items(
                 conn, workspace_id, ItemSelector(tuple(ids[start : start + CHUNK_SIZE])), audit
             )
+
+
+async def mark_replaced(conn: Connection, worker: str) -> None:
+    """End the schedules and limits of a worker that only finishes its running items, as if it had stopped.
+
+    Its rows lose its name, because the running items of a worker that has stopped are reported as stalled.
+    """
+    statement = update(work_kinds).where(work_kinds.c.worker == worker)
+    await query.execute(conn, statement.values(worker=uuid4().hex, live_until=func.statement_timestamp()))
+    await query.execute(conn, _NOTIFY)
 
 
 async def mark_stopped(conn: Connection, worker: str) -> None:

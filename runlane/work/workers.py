@@ -30,7 +30,7 @@ SELECT name FROM work_kinds k WHERE workflow <> '' AND NOT EXISTS (
   SELECT FROM workflow_definitions d WHERE d.workspace_id = $1 AND d.name = k.workflow
     AND d.declaration -> 'application' = k.spec -> 'application')"""
 
-# A name without a host belongs to the check of an application at start-up, which runs nothing.
+# A name without a host belongs to the check of an application at start-up, or to reloaded code.
 _WORKERS: Final = f"""
 SELECT k.worker AS name, CASE WHEN is_live THEN 'online' ELSE 'offline' END AS status, modules, queues,
   coalesce(tasks, '{{}}') AS tasks,

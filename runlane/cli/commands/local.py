@@ -52,10 +52,12 @@ def up(
 
 def down(state: StateDir = None, as_json: JsonFlag = False) -> None:
     """Stop the local installation and keep its data."""
+    from runlane.cli.draining import announce_down
     from runlane.local.embedded.shutdown import down as take_down
     from runlane.telemetry.logs import configure
 
     configure("console", "warning")
+    asyncio.run(announce_down(state or state_dir()))
     stopped = asyncio.run(take_down(state or state_dir()))
     print_result(
         {"stopped": stopped},

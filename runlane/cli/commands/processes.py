@@ -105,10 +105,16 @@ def queue(
 
     export_app_options(apps, app_dir, env_file)
     _default_to_local_installation()
-    _run(
-        "queue",
-        partial(run_queue_worker, python=python or "", queues=queues or (), release=release, reload=reload),
+    interrupt = asyncio.Event()
+    process = partial(
+        run_queue_worker,
+        python=python or "",
+        queues=queues or (),
+        release=release,
+        reload=reload,
+        interrupt=interrupt,
     )
+    _run("queue", process, interrupt)
 
 
 def scan(
@@ -329,7 +335,8 @@ def _load(required: Collection[str] = ()) -> "Settings":
     return settings
 
 
-def _run(name: str, process: "Process") -> None:
+def _run(name: str, process: "Process", interrupt: asyncio.Event | None = None) -> None:
+    """Run a process until a signal stops it. A SIGINT while it is stopping sets `interrupt`."""
     import structlog
     import uvloop
 
@@ -340,7 +347,7 @@ def _run(name: str, process: "Process") -> None:
     os.umask(0o077)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(_until_stopped(name, process, settings, required))
+            runner.run(_until_stopped(name, process, settings, required, interrupt))
     except (CommandError, RunlaneError):
         raise
     except Exception as error:
@@ -350,7 +357,11 @@ def _run(name: str, process: "Process") -> None:
 
 
 async def _until_stopped(
-    name: str, process: "Process", settings: "Settings", required: Collection[str]
+    name: str,
+    process: "Process",
+    settings: "Settings",
+    required: Collection[str],
+    interrupt: asyncio.Event | None,
 ) -> None:
     import structlog
 
@@ -366,14 +377,17 @@ async def _until_stopped(
         # Exiting abruptly is safe, because all work is recovered after a crash.
         os._exit(ExitCode.UNEXPECTED)
 
-    def begin_shutdown() -> None:
+    def begin_shutdown(signum: signal.Signals) -> None:
+        # Not on a second SIGTERM, which a process gets if a service manager also signals its supervisor.
+        if interrupt and stop.is_set() and signum == signal.SIGINT:
+            interrupt.set()
         stop.set()
         deadline = threading.Timer(timeout_s, abort)  # A thread also covers the event loop's own shutdown.
         deadline.daemon = True
         deadline.start()
 
     for each in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(each, begin_shutdown)
+        asyncio.get_running_loop().add_signal_handler(each, begin_shutdown, each)
     async with open_telemetry(name, settings.metrics_host, settings.metrics_port):
         try:
             await unless_stopped(check_servers(settings, required), stop)

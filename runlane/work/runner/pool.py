@@ -5,6 +5,7 @@ A process starts on demand, and is stopped when it has been idle for too long or
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Final
 
@@ -39,6 +40,7 @@ class ProcessPool:
         self._members: set[HandlerProcess] = set()
         self._idle: dict[HandlerProcess, asyncio.TimerHandle] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._recovery: asyncio.Task[None] | None = None
 
     async def acquire(self) -> HandlerProcess | None:
         """Take the most recently used idle handler process, or start one.
@@ -54,7 +56,7 @@ class ProcessPool:
         started = await self._start()
         if started is None and self.is_available:
             self.is_available = False
-            self._spawn(self._recover())
+            self._recovery = self._spawn(self._recover())
         return started
 
     def release(self, child: HandlerProcess) -> None:
@@ -66,12 +68,19 @@ class ProcessPool:
         else:
             self._retire(child)
 
+    def stop_reuse(self) -> None:
+        """Stop the idle processes now, and each busy one as soon as it is released."""
+        self._limits = replace(self._limits, idle_s=0)
+        for child, timer in list(self._idle.items()):
+            timer.cancel()
+            self._retire(child)
+
     async def close(self) -> None:
-        """Kill all processes, including busy ones."""
+        """Kill all processes, including busy ones. Idle ones first run their stop hooks."""
         for timer in self._idle.values():
             timer.cancel()
-        for task in self._tasks:
-            task.cancel()
+        if self._recovery:
+            self._recovery.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await asyncio.gather(*(child.close() for child in self._members))
 
@@ -104,7 +113,8 @@ class ProcessPool:
         await child.close()
         self._members.discard(child)
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task

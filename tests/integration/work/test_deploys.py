@@ -14,7 +14,6 @@ from structlog.testing import capture_logs
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
 from runlane.processes.queue_worker import register_application, run_queue_worker
-from runlane.registry.releases.registrations import RESTART_NOTICE
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane.work.runner.process import Program
@@ -55,8 +54,7 @@ async def wait_for_workers(pool: Pool, count: int) -> None:
 
 async def wait_for_reloads(pool: Pool, count: int) -> None:
     """Wait until so many versions of a reloading worker have become ready."""
-    ready = "SELECT count(*) >= $1 FROM release_workers WHERE reload_notice IS DISTINCT FROM $2"
-    await until(lambda: pool.fetchval(ready, count, RESTART_NOTICE))
+    await until(lambda: pool.fetchval("SELECT count(*) >= $1 FROM release_workers", count))
 
 
 async def test_rolling_deploy_and_rollback_under_load_fail_nothing(

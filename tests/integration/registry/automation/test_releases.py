@@ -16,7 +16,7 @@ from api.health.workspace_problems import find_workspace_problems
 from lanes.tasks.triggers import start_triggered
 from runlane.core.errors import Invalid
 from runlane.db.connection import Connection, open_pool, workspace_transaction
-from runlane.registry.releases.registrations import RESTART_NOTICE, Registrar, Standing
+from runlane.registry.releases.registrations import Registrar, Standing
 from runlane.work.applications import register_kinds
 from runlane.workspaces.api_keys import NewKey, create_key
 from runlane_sdk import Workflow
@@ -119,12 +119,10 @@ async def test_reverted_code_is_deployed_by_a_new_name_or_a_reload(api: ApiHarne
     await apply(api, load("old").renew, load("new").renew)
 
     assert await apply(api, replace(load("old"), revision="revert").renew) == ["old"]
-    assert await apply(api, partial(load("new").take_over, starts_within=timedelta())) == ["new"]
+    assert await apply(api, load("new").take_over) == ["new"]
 
 
-async def test_reloading_worker_is_missed_only_if_it_does_not_come_back(
-    api: ApiHarness, caller: Caller
-) -> None:
+async def test_reloading_worker_is_missed_only_if_it_falls_silent(api: ApiHarness, caller: Caller) -> None:
     async def warn_after(seconds: int) -> str | None:
         await api.pool.execute(
             "UPDATE release_workers SET live_until = live_until - $1::interval", timedelta(seconds=seconds)
@@ -135,9 +133,9 @@ async def test_reloading_worker_is_missed_only_if_it_does_not_come_back(
         return warning
 
     old, new = load("old"), load("new")
-    await apply(api, old.renew, partial(new.take_over, starts_within=timedelta(hours=1)), old.stop)
+    await apply(api, old.renew, new.take_over, old.stop)
 
-    assert await warn_after(3_000) == RESTART_NOTICE
+    assert await warn_after(0) is None
     assert "No running worker" in str(await warn_after(3_000))
 
 
