@@ -36,6 +36,7 @@ _UPLOAD_LIMITS: Final = {
     names.IMPORTS_PATH: names.MAX_IMPORT_BYTES,
     "/v1/advisories/uploads": MAX_DOCUMENT_BYTES,
     "/v1/sources/uploads": MAX_FILE_BYTES,
+    "/v1/releases/check": 8 * MAX_BODY_BYTES,  # It has the schemas of all of an application's functions.
 }
 _CONSOLE_UPLOAD_LIMITS: Final = {
     f"{names.CONSOLE_PATH}/runs/import": names.MAX_IMPORT_BYTES,

@@ -5,7 +5,14 @@ from uuid import UUID
 
 from fastapi import Path, Query
 
-from api.definitions.schemas import DefinitionSaved, NewDefinition, ReleaseQuery, Rollback, RolledBack
+from api.definitions.schemas import (
+    CodeToCheck,
+    DefinitionSaved,
+    NewDefinition,
+    ReleaseQuery,
+    Rollback,
+    RolledBack,
+)
 from api.dependencies import Access, AppResources, Paging, PlatformAdmin, ReadRuns, WorkspaceAdmin, WriteRuns
 from api.problems import problems
 from api.routers import create_router
@@ -20,7 +27,8 @@ from runlane.registry.definitions import service as definition_service
 from runlane.registry.definitions.service import DefinitionDetail, DefinitionVersion, SavedDefinition
 from runlane.registry.definitions.warnings import list_warnings
 from runlane.registry.inspection.workflow_summaries import WorkflowSummary, list_summaries
-from runlane.registry.releases import activation, queries
+from runlane.registry.releases import activation, check, queries
+from runlane.registry.releases.check import ReleaseCheck
 from runlane.registry.releases.queries import ReleaseSummary
 from runlane.workspaces.api_keys import Permission
 
@@ -97,17 +105,31 @@ async def roll_back(access: WorkspaceAdmin, resources: AppResources, body: Rollb
     """Make another release of an application current. Open runs keep their release."""
     limit = None if access.principal.has(Permission.PLATFORM_ADMIN) else access.workspace_id
     audit = access.audit_context(body.reason)
-    async with resources.system_connection(access.workspace_id) as conn, conn.transaction():
-        release = await activation.roll_back(conn, limit, body.application, body.to, audit)
-    return RolledBack(release=release.name)
+    async with resources.system_connection(access.workspace_id) as conn:
+        async with conn.transaction():
+            release = await activation.roll_back(conn, limit, body.application, body.to, audit)
+        found = await check.check_release(conn, access.workspace_id, release.name)
+    return RolledBack(release=release.name, check=found.to_check())
+
+
+@router.post("/releases/check", responses=problems(Conflict))
+async def check_code(access: ReadRuns, resources: AppResources, body: CodeToCheck) -> ReleaseCheck:
+    """List the open runs and waiting tasks that a version of an application could not continue.
+
+    This changes nothing. It also needs the permission `work_items:read`.
+    """
+    access.principal.require(Permission.WORK_ITEMS_READ)
+    async with resources.system_connection(access.workspace_id) as conn:
+        return await check.check_candidate(conn, access.workspace_id, body.to_candidate())
 
 
 @router.post("/platform/releases/rollback", responses=problems(NotFound, Conflict))
-async def roll_back_everywhere(access: PlatformAdmin, body: Rollback) -> RolledBack:
+async def roll_back_everywhere(access: PlatformAdmin, resources: AppResources, body: Rollback) -> RolledBack:
     """Make another release current, for an application that has workflows in several workspaces."""
     audit = access.audit_context(body.reason)
-    release = await activation.roll_back(access.conn, None, body.application, body.to, audit)
-    return RolledBack(release=release.name)
+    async with resources.system_connection(None) as conn, conn.transaction():  # The check must not delay it.
+        release = await activation.roll_back(conn, None, body.application, body.to, audit)
+    return RolledBack(release=release.name, check=await check.check_everywhere(access.conn, release.name))
 
 
 @router.get("/held-events")

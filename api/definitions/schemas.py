@@ -2,11 +2,16 @@
 
 from typing import Annotated
 
-from pydantic import Field, StringConstraints
+from pydantic import Field, StringConstraints, ValidationError
 
 from api.schemas import JsonObject, ReasonRequest, RequestModel
+from runlane.core.errors import Invalid
 from runlane.core.read_models import described, read_model
+from runlane.core.validation import raising_invalid
 from runlane.registry.definitions.service import SavedDefinition
+from runlane.registry.releases.check import Candidate, ReleaseCheck
+from runlane_sdk._transport.protocol import TaskTypes, WorkflowSpec
+from runlane_sdk._values.validation import to_invalid_input
 
 
 class NewDefinition(RequestModel):
@@ -52,3 +57,28 @@ class RolledBack:
     """The result of a rollback."""
 
     release: str = described("The release that new runs use from now on.")
+    check: ReleaseCheck = described("The open runs and waiting tasks that it cannot continue.")
+
+
+class CodeToCheck(RequestModel):
+    """A version of an application, as a worker would load it. `runlane workflow check` sends this."""
+
+    application: _Name
+    modules: list[_Name] = Field(min_length=1, max_length=1_000, description="The modules in `--app`.")
+    workflows: list[JsonObject] = Field(max_length=1_000, description="Each has a `definition`.")
+    tasks: dict[_Name, JsonObject] = Field(
+        max_length=10_000,
+        description="By task, its `signature`, and its `parameters` and `result` as JSON Schemas.",
+    )
+
+    def to_candidate(self) -> Candidate:
+        """Raise `Invalid` (`release.code`) if a workflow or a task is not described as the SDK does it."""
+        try:
+            workflows = [WorkflowSpec.model_validate(each) for each in self.workflows]
+            tasks = {name: TaskTypes.model_validate(each) for name, each in self.tasks.items()}
+        except ValidationError as error:
+            with raising_invalid():
+                raise to_invalid_input(error, "code", "release.code") from None
+        if not all(isinstance(each.definition.get("name"), str) for each in workflows):
+            raise Invalid("A workflow's definition has no `name`. Add one.", code="release.code")
+        return Candidate(self.application, self.modules, workflows, tasks)

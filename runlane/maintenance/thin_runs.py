@@ -56,7 +56,8 @@ _KEYED_INPUT: Final = "SELECT definition, input FROM job_histories WHERE id = $1
 # A start with the same key compares the definition's name and the input's digest.
 _DROP_DETAILS: Final = f"""
 UPDATE job_histories SET definition = jsonb_build_object('name', definition -> 'name'), input = '{{}}',
-  input_digest = coalesce(input_digest, $3), redacted_input = NULL, validation = NULL, overrides = '{{}}',
+  input_digest = coalesce(input_digest, $3), redacted_input = NULL, validation = NULL,
+  added_defaults = NULL, overrides = '{{}}',
   failure = coalesce(failure, CASE WHEN status = '{RunStatus.FAILED}' THEN $2 END)
 WHERE id = $1
 """

@@ -8,6 +8,8 @@ orders the items of one workspace.
 A single SQL statement reads the head of each workspace's queues, chooses the workspaces and reads their first
 items. It skips rows that other workers have locked.
 
+A worker of a replaced release takes only what the current release cannot run. See `release_tasks`.
+
 The same statement makes an item runnable again once its lease has been expired for longer than `GRACE`. A
 slow worker can still complete the item until it is claimed again.
 
@@ -33,6 +35,7 @@ from runlane.work import events, limits
 from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.kinds import BUILT_IN_KINDS, eligible_queues
 from runlane.work.model import AttemptOutcome, ClaimedItem, WorkClaimRequest
+from runlane.work.release_tasks import is_reserved_sql, successor_sql
 from runlane.work.states import (
     GRACE,
     INTERRUPTED,
@@ -67,6 +70,8 @@ _EXTRA_CANDIDATES: Final = 8
 """Extra candidates to read, in case other workers are claiming some of them."""
 _IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
 """SQL condition: item `w` may be quarantined if one more worker dies while running it."""
+
+_SUCCESSOR: Final = f"successor AS MATERIALIZED ({successor_sql('$worker')})"
 
 _LOOP: Final = parking.Loop("work claims")
 _IS_NOT_PARKED: Final = parking.is_due_sql(_LOOP, "w.id")
@@ -130,6 +135,7 @@ lost AS MATERIALIZED (
 def _is_eligible_sql(has_limits: bool) -> str:
     built_in = ", ".join(f"'{kind.name}'" for kind in BUILT_IN_KINDS)
     return f"""w.kind = ANY($kinds::text[]) AND ($worker = ANY(w.refused_by)) IS NOT TRUE
+  AND {is_reserved_sql("w", "successor")} IS NOT TRUE
   AND ({is_held_sql("w.workspace_id")} AND w.kind NOT IN ({built_in})) IS NOT TRUE
   AND {has_paused_run_sql("w")} IS NOT TRUE AND {_IS_NOT_PARKED}
   AND {limits.HAS_CAPACITY if has_limits else "true"} AND {has_no_predecessor_sql("w")}"""
@@ -154,7 +160,7 @@ def _rank_sql(*, has_limits: bool) -> str:
     # would otherwise be claimed together again, and all be quarantined because of one.
     # Index: work_items_lost.
     return f"""
-suspects AS MATERIALIZED (
+{_SUCCESSOR}, suspects AS MATERIALIZED (
   SELECT * FROM work_items w WHERE {_IS_SUSPECT} AND w.ended_at IS NULL
 ), suspect AS (
   SELECT w.id FROM suspects w WHERE {is_ready} AND w.lane = ANY($queues::text[])
@@ -200,15 +206,17 @@ WITH RECURSIVE {f"{limits.USAGE}, {limits.RECORD_STARTS}," if has_limits else ""
 ), claimed AS (
   UPDATE work_items w
   SET status = '{WorkStatus.RUNNING}', attempt = w.attempt + 1, lease_token = gen_random_uuid(),
-      worker = $worker, lease_expires_at = clock_timestamp() + l.lease,
+      worker = $worker, release = (SELECT release FROM release_workers WHERE worker = $worker),
+      lease_expires_at = clock_timestamp() + l.lease,
       held_limits = {limits.HELD_LIMITS if has_limits else "NULL"}
   FROM taken t, unnest($kinds::text[], $leases::interval[]) AS l (kind, lease)
   WHERE w.workspace_id = t.workspace_id AND w.id = t.id AND l.kind = w.kind
   RETURNING w.*, t.place, t.recency
 ), noted AS (
   INSERT INTO work_attempts
-    (workspace_id, item_id, attempt, epoch, token, worker, lease_until, may_be_unstarted)
-  SELECT workspace_id, id, attempt, epoch, lease_token, worker, lease_expires_at, $is_prefetch::boolean
+    (workspace_id, item_id, attempt, epoch, token, worker, release, lease_until, may_be_unstarted)
+  SELECT workspace_id, id, attempt, epoch, lease_token, worker, release, lease_expires_at,
+    $is_prefetch::boolean
   FROM claimed
 ), unparked AS (
   {parking.unpark_sql(_LOOP, "SELECT id::text FROM claimed UNION ALL SELECT id::text FROM lost")}
@@ -306,7 +314,7 @@ def _next_due_sql(*, has_limits: bool) -> str:
 {runnable_sql("w")} AND w.lane = ANY($queues::text[]) AND {_is_eligible_sql(has_limits)} AND NOT (
   {_IS_SUSPECT} AND EXISTS (
     SELECT FROM work_items w WHERE {running_sql("w")} AND {_IS_SUSPECT} AND w.worker = $worker))"""
-    return f"""{f"WITH {limits.USAGE}" if has_limits else ""}
+    return f"""WITH {_SUCCESSOR}{f", {limits.USAGE}" if has_limits else ""}
 SELECT CASE
   WHEN EXISTS (SELECT 1 FROM work_items w WHERE {is_waiting} AND w.run_after <= statement_timestamp())
   THEN interval '0'

@@ -116,7 +116,10 @@ class ClaimedItem:
     failures: int
     epoch: int
     lease_expires_at: datetime
+    created_at: datetime
     snoozes: int = 0
+    release: str | None = None
+    """That of the worker."""
 
     @property
     def ref(self) -> ClaimRef:
@@ -282,14 +285,6 @@ def get_limit_key(kind: AnyKind, payload: str) -> str | None:
     for name in path:
         value = value.get(name) if isinstance(value, dict) else None
     return encode_json(value)
-
-
-def drop_unknown_defaults(kind: AnyKind, item: ClaimedItem) -> Mapping[str, object]:
-    """Return an item's payload without the caller's defaults for parameters that this version lacks."""
-    if not isinstance(defaults := item.provenance.get("defaults"), list):
-        return item.payload
-    known = kind.payload_schema.get("properties", ())
-    return {name: value for name, value in item.payload.items() if name in known or name not in defaults}
 
 
 def keep_floats(text: str) -> str:

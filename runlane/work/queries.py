@@ -30,6 +30,7 @@ from runlane.work.dead_letters import WorkDeadLetterSummary, list_item_dead_lett
 from runlane.work.kinds import BUILT_IN_KINDS
 from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.registry import BUILT_IN, IS_LIVE
+from runlane.work.release_tasks import is_left_alone_sql
 from runlane.work.states import (
     ENDED,
     WorkStatus,
@@ -144,6 +145,7 @@ class WorkAttempt:
     error: str | None
     usage: object
     log: str | None = described("The end of what the handler logged and printed.", default=None)
+    release: str | None = described("The release of the worker's application.", default=None)
 
 
 @read_model
@@ -279,6 +281,11 @@ ITEM_WARNING: Final = case(
         ~_HAS_WORKER.where(func.array_position(work_items.c.refused_by, work_kinds.c.worker).is_(None)),
         "No running worker can parse this payload, or has the version that its run needs; see the last "
         "error. Deploy code that can, or cancel it.",
+    ),
+    (
+        ~_HAS_WORKER.where(text(f"NOT {is_left_alone_sql('work_kinds.worker', 'work_items')}")),
+        "Only workers of replaced releases are running, and they leave it to the current release. Start one "
+        "of its workers, or use `runlane workflow rollback`.",
     ),
     else_="It waits for an item whose worker" + _RELEASE_HINT + _STALLED_WORKER_AHEAD,
 )

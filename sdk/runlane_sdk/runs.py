@@ -212,6 +212,7 @@ class RunHandle:
         failed: bool = False,
         pivots: Sequence[StepRef[object] | str] = (),
         confirmed: bool = False,
+        current_release: bool = False,
         reason: str | None = None,
     ) -> "RunHandle":
         """Start a new run that repeats this finished run, and return its handle.
@@ -223,6 +224,8 @@ class RunHandle:
             failed: Repeat the failed, cancelled and compensated steps, and the steps that depend on them.
             pivots: The irreversible steps to repeat although they have taken effect.
             confirmed: Whether to rerun although the run's key has a newer run.
+            current_release: Go on with the steps of the current release, and keep the completed ones. The run
+                may still be open, and then ends. Raises `run.no_fit` if that would lose something.
             reason: Recorded in the audit log.
 
         Raises:
@@ -237,6 +240,8 @@ class RunHandle:
             "confirmed": confirmed,
             "reason": reason,
         }
+        if current_release:  # A server of 0.3.0 refuses the field.
+            body["current_release"] = True
         started = self.client.post(f"/v1/runs/{self.id}/rerun", body, idempotent=True)
         return replace(self, id=UUID(str(started["run_id"])))
 
@@ -368,11 +373,18 @@ class RunHandle:
         failed: bool = False,
         pivots: Sequence[StepRef[object] | str] = (),
         confirmed: bool = False,
+        current_release: bool = False,
         reason: str | None = None,
     ) -> "RunHandle":
         """The async form of `rerun`."""
         return await asyncio.to_thread(
-            self.rerun, from_step, failed=failed, pivots=pivots, confirmed=confirmed, reason=reason
+            self.rerun,
+            from_step,
+            failed=failed,
+            pivots=pivots,
+            confirmed=confirmed,
+            current_release=current_release,
+            reason=reason,
         )
 
     async def asettle(

@@ -201,6 +201,25 @@ class JobSources(BaseModel, frozen=True):
     """The job's `element` and its `snapshot`, and under `undone` those of the job that it undoes."""
 
 
+class Adaptation(BaseModel, frozen=True):
+    """How a worker runs a step whose data another release has written."""
+
+    arguments: dict[str, str]
+    config: dict[str, Any]
+    """These two replace those in the run's definition."""
+    values: dict[str, Any] = {}
+    """The stored values that the worker reads differently, such as without a field that nobody has set.
+
+    A key is `$input`, `$input.NAME`, `$element` or a `name_result`.
+    """
+
+
+def name_result(step_id: str, subject_id: UUID) -> str:
+    return f"{step_id}/{subject_id}"
+
+
+ADAPT_STEP: Final = Function("runs.adapt_step", UUID, Adaptation)
+"""Takes the running item's id. Fails with `work.unreadable` if the run's data does not fit the worker."""
 GET_STEP: Final = Function("runs.get_step", UUID, Step)
 """Takes the running item's id."""
 GET_JOB_RESULTS: Final = Function("runs.get_job_results", tuple[str, UUID | None], list[JobResult])

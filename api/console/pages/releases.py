@@ -2,7 +2,7 @@
 
 from uuid import UUID
 
-from api.console.components import Block, Column, Link, Table, Toned, View
+from api.console.components import Block, Column, Lines, Link, Table, Toned, View
 from api.console.formatting import plural, with_query
 from api.console.forms import Done, Field, Form
 from api.console.routing import Context, action, page
@@ -17,6 +17,8 @@ from runlane.workspaces.api_keys import Permission
 def _describe_status(release: ReleaseSummary) -> object:
     if release.is_current:
         return Toned("Current", "good") if release.workers else Toned("Current, without a worker", "warn")
+    if release.is_needed is not None:
+        return Lines("Replaced", release.needed_for or "Its workers are no longer needed.")
     return "Replaced, with open runs" if release.open_runs else "Replaced"
 
 
@@ -39,7 +41,7 @@ async def _load_table(context: Context, *, is_complete: bool) -> Table:
         columns,
         title="" if is_complete else "Releases",
         empty="No application has deployed a workflow yet." if is_complete else "",
-        note="New runs use the current release. Stop a replaced release's workers once it has no open runs.",
+        note="The current release runs all that it can. The workers of a replaced one take only the rest.",
         more=None if is_complete else Link("All releases", "/workflows/releases"),
         key="name",
         actions=_list_actions,
@@ -69,7 +71,14 @@ async def list_releases(context: Context) -> View:
 async def roll_back(context: Context) -> Form:
     async def submit(body: Rollback) -> Done:
         done = await rest.roll_back(context.access, context.resources, body)
-        return Done(f"New runs use {done.release}.", "/workflows")
+        text = f"New runs use {done.release}."
+        if done.check.total:
+            first = done.check.stranded[0]
+            text += (
+                f" It cannot continue all open runs and waiting tasks, for example in {first.name}: "
+                f"{first.reason} `runlane workflow check` lists them."
+            )
+        return Done(text, "/workflows")
 
     fields = [
         Field("application", default=context.value("application")),
@@ -78,7 +87,7 @@ async def roll_back(context: Context) -> Form:
     ]
     text = (
         "New runs, triggers and schedules will follow this release, and open runs keep theirs. "
-        "Also start its workers, and stop those whose code must no longer run."
+        "Also start its workers. The others then take only what it cannot run."
     )
     return Form(text, submit, model=Rollback, fields=fields, button="Roll back")
 

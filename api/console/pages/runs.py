@@ -57,7 +57,7 @@ from runlane.inventory import history
 from runlane.inventory.lists import counts
 from runlane.inventory.lists.finding_groups import count_findings
 from runlane.inventory.lists.queries import InventoryFilter
-from runlane.registry.definitions.service import find_definition
+from runlane.registry.definitions.service import find_current_release, find_definition
 from runlane.registry.inspection.outcome import RunOutcome, get_run_outcome, summarize_error
 from runlane.registry.inspection.queries import Run, find_repeating_step, get_definition_source
 from runlane.registry.inspection.timeline import Phase
@@ -160,6 +160,8 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
             has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
             if run.status is RunStatus.FAILED or has_failed_task:
                 actions.append(f"{path}/rerun-failed")
+    if await _can_move(context, run):
+        actions.append(f"{path}/move")
     blocks.append(steps if run.is_scan else None)  # What a scan has missed matters more.
     if run.input and not (run.is_scan or run.targets_total):
         actions.append(f"{path}/edit")
@@ -172,6 +174,20 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
         if found := Counter(seen[run_id]) + exposures:
             badges.append(SeverityCounts(found, f"/findings?run={run_id}&status=any"))
     return View(run.name, blocks, badges=badges, actions=actions, tabs=run_tabs(run_id, is_scan=run.is_scan))
+
+
+async def _can_move(context: Context, run: RunDetail) -> bool:
+    """Return whether a run is unfinished, and another release has replaced its own."""
+    if (
+        not run.release
+        or run.status is RunStatus.COMPLETED
+        or run.successor_id
+        or run.parent_id
+        or run.thinned_at
+    ):
+        return False
+    current = await find_current_release(context.access.conn, context.access.workspace_id, run.definition_id)
+    return context.access.may_enqueue and current not in (None, run.release)
 
 
 async def _summarize(
@@ -414,6 +430,20 @@ async def rerun_failed_steps(context: Context, run_id: UUID) -> Form:
     steps = ", ".join(step.step_id for step in run.steps if step.step_id in repeated)
     text = f"Start a new run of “{run.name}” that repeats {steps}. Any other steps keep their outcomes."
     return await _build_rerun_form(context, run, text, Field("failed", kind="hidden", default="true"))
+
+
+@action("/runs/{run_id:uuid}/move", Permission.RUNS_WRITE, "Rerun on the current release", "minor")
+async def rerun_on_current_release(context: Context, run_id: UUID) -> Form:
+    run = await rest.get_run(context.access, context.resources, run_id)
+    text = (
+        f"Continue “{run.name}” in a new run with the steps of the current release. Completed steps keep "
+        "their results and compensations, and approvals above the remaining steps are asked again."
+    )
+    if not run.closed_at:
+        text += " This run ends."
+    return await _build_rerun_form(
+        context, run, text, Field("current_release", kind="hidden", default="true")
+    )
 
 
 @action("/runs/{run_id:uuid}/steps/{step_id}/undo", Permission.RUNS_WRITE, "Run undo", "primary")

@@ -156,7 +156,7 @@ async def load_step(context: Context, run: RunDetail, step: Step) -> list[Block 
             path = link_step(run.id, step.step_id).path
             blocks.append(ElementList(path, detail.jobs, detail.matched, job and job.id, every))
         if job:
-            blocks += _describe_job(context, step, job)
+            blocks += _describe_job(context, step, job, run.release)
         if job and job.call and (job.status, job.display_status) == (JobStatus.IN_PROGRESS, "blocked"):
             actions.append(f"/work-items/{job.call.work_item_id}/release")
     text = None if is_in_summary(run, step) else _omit_obvious(step)
@@ -178,7 +178,7 @@ def _list_step_actions(context: Context, run: RunDetail, step: Step) -> list[str
     return [f"{link_step(run.id, step.step_id).path}/{verb}" for verb in verbs]
 
 
-def _describe_job(context: Context, step: Step, job: StepJobDetail) -> list[Block]:
+def _describe_job(context: Context, step: Step, job: StepJobDetail, release: str | None) -> list[Block]:
     blocks: list[Block] = []
     if job.subject:
         verb = "rerun" if job.status in JOBS.terminal else "cancel"
@@ -200,7 +200,9 @@ def _describe_job(context: Context, step: Step, job: StepJobDetail) -> list[Bloc
     if job.call:
         blocks.append(Text("Last progress report", job.call.progress, is_prose=True))
         is_skipped = job.status is JobStatus.SKIPPED
-        blocks += list_attempts(job.call.work_item_id, job.call.attempts, error, is_skipped=is_skipped)
+        blocks += list_attempts(
+            job.call.work_item_id, job.call.attempts, error, is_skipped=is_skipped, release=release
+        )
     elif step.task and not context.can(Permission.WORK_ITEMS_READ):
         blocks.append(
             Notice(f"Arguments, attempts and logs need the permission '{Permission.WORK_ITEMS_READ}'.")

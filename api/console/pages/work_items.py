@@ -148,11 +148,17 @@ async def _find_job(context: Context, item: WorkItemDetail) -> Job | None:
 
 
 def list_attempts(
-    item_id: UUID, attempts: Sequence[WorkAttempt], shown_error: str | None, *, is_skipped: bool
+    item_id: UUID,
+    attempts: Sequence[WorkAttempt],
+    shown_error: str | None,
+    *,
+    is_skipped: bool,
+    release: str | None = None,
 ) -> list[Block]:
     """Return the latest log, a table of all attempts, and the logs and tracebacks of the earlier ones.
 
-    The table does not repeat `shown_error`, which the page has above it.
+    The table does not repeat `shown_error`, which the page has above it. Nor does it name the `release` of
+    the run that the page shows.
     """
     if not attempts:
         return []
@@ -167,10 +173,14 @@ def list_attempts(
         # A `Skip` is stored as a cancellation.
         return Lines(Status("skipped" if is_skipped and attempt is latest else outcome), text)
 
+    def describe_start(attempt: WorkAttempt) -> Lines:
+        other = f" with release {attempt.release}" if attempt.release not in (None, release) else ""
+        return Lines(attempt.claimed_at, f"on {attempt.worker}{other}")
+
     columns = [
         Column("Attempt", "attempt", "xs"),
         Column("Outcome", describe),
-        Column("Started", lambda each: Lines(each.claimed_at, f"on {each.worker}"), "m"),
+        Column("Started", describe_start, "m"),
         Column("Duration", lambda each: elapsed(each.claimed_at, each.ended_at), "xs"),
     ]
     table = Table(

@@ -485,6 +485,14 @@ def rerun(
             help="Allow this irreversible step (pivot) to run again although it has already taken effect.",
         ),
     ] = None,
+    current_release: Annotated[
+        bool,
+        typer.Option(
+            "--current-release",
+            help="Continue an open or failed run with the steps of the current release. Completed steps are "
+            "kept.",
+        ),
+    ] = False,
     reason: Reason = None,
     yes: Yes = False,
     as_json: JsonFlag = False,
@@ -499,6 +507,10 @@ def rerun(
     """
     require_run_or_filters(run, filters)
     if run is None:
+        if current_release:
+            raise CommandError(
+                "--current-release needs a run ID.", ExitCode.USAGE, hint="runlane workflow check"
+            )
         if from_step is not None or pivots:
             option = "--pivot" if pivots else "--from"
             raise CommandError(f"{option} needs a run ID. With filters, use --failed.", ExitCode.USAGE)
@@ -507,6 +519,7 @@ def rerun(
     with open_client() as client:
         path = f"{PATH}/{client.resolve(PATH, run)}/rerun"
         body: Json = {"from_step": from_step, "failed": failed, "pivots": pivots or [], "reason": reason}
+        body["current_release"] = current_release
         try:
             result = client.post(path, body | {"confirmed": yes}, idempotent=True)
         except CommandError as error:

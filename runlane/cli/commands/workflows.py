@@ -12,7 +12,16 @@ import typer
 
 from runlane.cli.client import Json, console_url, get_field, match_id, open_client
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Reason, read_definition
+from runlane.cli.options import (
+    AppDir,
+    AppPython,
+    Apps,
+    EnvFile,
+    JsonFlag,
+    Reason,
+    export_app_options,
+    read_definition,
+)
 from runlane.cli.output import (
     Column,
     note,
@@ -56,6 +65,13 @@ RELEASE_COLUMNS: Final = (
     Column("WORKERS", "workers"),
     Column("OPEN RUNS", "open_runs"),
     Column("DEPLOYED", "created_at"),
+)
+STRANDED_COLUMNS: Final = (
+    Column("RUN OR WORK ITEM", "id"),
+    Column("NAME", "name"),
+    Column("STEP", "step_id"),
+    Column("RELEASE", "release"),
+    Column("REASON", "reason"),
 )
 
 DefinitionName = Annotated[str, typer.Argument(help="Workflow name, ID or @last.")]
@@ -191,11 +207,80 @@ def list_releases(
         releases = get_field(client.get("/v1/releases", {"all": is_complete}), "items", list[Json])
         held = get_field(client.get("/v1/held-events"), "items", list[Json])
     print_items(releases, RELEASE_COLUMNS, as_json=as_json)
+    for each in releases:
+        if each["is_needed"]:
+            note(f"Keep the workers of {each['name']}. {each['needed_for']}")
+        elif each["is_needed"] is False:
+            note(f"The workers of {each['name']} are no longer needed. You can stop them.")
     for each in held:
         note(
             f"warning: A release has removed {each['name']} or its trigger. Held events: {each['events']}. "
             f"To discard them: runlane api DELETE held-events/{each['definition_id']}"
         )
+
+
+@app.command("check")
+def check(
+    apps: Apps = None,
+    app_dir: AppDir = None,
+    python: AppPython = None,
+    env_file: EnvFile = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Check whether your code can continue the open runs and waiting tasks, without deploying it.
+
+    Exits with code 10 if it cannot. It checks the workspace of your API key, which only needs to read.
+    """
+    import asyncio
+
+    from runlane.settings import Settings
+    from runlane.work.kinds import ProcessLimits
+    from runlane.work.runner.programs import load_application
+
+    export_app_options(apps, app_dir, env_file)
+    settings = Settings.load()
+    if not (modules := settings.work_apps.replace(",", " ").split()):
+        raise CommandError(
+            "There is no code to check.", ExitCode.USAGE, hint="runlane workflow check --app shop"
+        )
+    limits = ProcessLimits(settings.work_memory_limit_mb)
+    program = asyncio.run(
+        load_application(modules, settings.work_app_dir, python or "", limits, settings.work_app_name)
+    )
+    code: Json = {
+        "application": program.application,
+        "modules": program.modules,
+        "workflows": [each.model_dump(mode="json") for each in program.workflows],
+        "tasks": {name: each.model_dump(mode="json") for name, each in program.types.items()},
+    }
+    with open_client() as client:
+        found: dict[str, Any] = client.post("/v1/releases/check", code)
+    if as_json:
+        print_json(found)
+    else:
+        _print_check(found, "This code")
+    if found["total"]:
+        raise typer.Exit(ExitCode.CHECK_FAILED)
+
+
+def _print_check(found: dict[str, Any], subject: str) -> None:
+    checked = f"{found['runs']:,} open runs and {found['tasks']:,} waiting tasks"
+    if not found["total"]:
+        print(f"{subject} can continue all {checked}.")
+    else:
+        print(f"{subject} cannot execute {found['total']:,} steps or calls of the {checked}:\n")
+        print_rows(
+            [{**each, "id": each["run_id"] or each["work_item_id"]} for each in found["stranded"]],
+            STRANDED_COLUMNS,
+        )
+        if unlisted := found["total"] - len(found["stranded"]):
+            print(f"… and {unlisted:,} more.")
+        note(
+            "Change the code, keep the workers of those releases, or move a run with "
+            "`runlane run rerun RUN --current-release`."
+        )
+    if found["unchecked"]:
+        note(f"warning: Not checked, because other modules declare them: {', '.join(found['unchecked'])}.")
 
 
 @app.command("rollback")
@@ -223,11 +308,10 @@ def roll_back(
     path = "/v1/platform/releases/rollback" if is_platform else "/v1/releases/rollback"
     with open_client() as client:
         result = client.post(path, {"application": application, "to": to, "reason": reason})
-    message = (
-        f"New runs use {result['release']}. Make sure that it has workers. "
-        "The workers of other releases still run the steps that fit their code, until you stop them."
-    )
+    message = f"New runs use {result['release']}. Make sure that it has workers, because work waits for them."
     print_result(result, message, as_json=as_json)
+    if not as_json:
+        _print_check(get_field(result, "check", dict[str, Any]), "It")
 
 
 def _load_all() -> list[Json]:

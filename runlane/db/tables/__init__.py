@@ -19,6 +19,7 @@ from runlane.db.tables.bus import (
 from runlane.db.tables.definitions import (
     connectors,
     definition_versions,
+    release_tasks,
     release_workers,
     releases,
     tools,

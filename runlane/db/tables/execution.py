@@ -86,6 +86,7 @@ jobs = table(
     nullable("work_item_id", sa.Uuid),  # The work item that runs the job of a task step.
     nullable("result", JSONB),  # The return value of a task, or the decision on an approval.
     nullable("snapshot", sa.Text),  # The exact Python value of `result`, if JSON loses something of it.
+    nullable("release", sa.Text),  # The release whose code has written `result`.
     nullable("child_id", sa.Uuid),  # The first run of the child that a child step's job has started.
     index("jobs_by_item", "work_item_id", where="completed_at IS NULL AND work_item_id IS NOT NULL"),
     index("jobs_enqueued", "run_id, step_id, id", where="completed_at IS NULL AND work_item_id IS NOT NULL"),

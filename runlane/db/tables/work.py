@@ -49,7 +49,7 @@ work_items = table(
     nullable("archived_at", Timestamp),
     required("aged", sa.Integer, default="0"),  # Priority gained through ageing.
     required("earlier_attempts", sa.Integer, default="0"),  # Claims before the latest manual retry.
-    nullable("refused_by", ARRAY(sa.Text)),  # Workers whose code cannot parse the payload.
+    nullable("refused_by", ARRAY(sa.Text)),  # The workers, and their releases, that it does not fit.
     nullable("limit_key", sa.BigInteger),  # Hash of the payload field that the kind's `per` names.
     nullable("predecessor_id", sa.Uuid),  # Previous holder of the key, which must end first.
     required("is_unrepeatable", sa.Boolean, default="false"),  # An at-most-once attempt has started.
@@ -60,6 +60,7 @@ work_items = table(
     required("snoozes", sa.Integer, default="0"),  # Since the enqueue or manual retry.
     nullable("snoozed_attempt", sa.Integer),  # The claim that ended with the latest of those snoozes.
     nullable("snoozed_since", Timestamp),  # The time of the first of those snoozes.
+    nullable("release", sa.Text),  # That of the worker that claimed it last.
     sa.PrimaryKeyConstraint("workspace_id", "id"),
     index("work_items_unseen", "id", where=IS_UNSEEN),
     index("work_items_key", "workspace_id, key", where="key IS NOT NULL", unique=True),
@@ -129,6 +130,7 @@ work_attempts = table(
     nullable("may_be_unstarted", sa.Boolean),  # True if the item was prefetched and no start was recorded.
     nullable("log", sa.Text),  # The end of the handler's output.
     nullable("snoozed_until", Timestamp),  # Set for a snooze, whose stored outcome is `released`.
+    nullable("release", sa.Text),  # That of the worker.
     sa.PrimaryKeyConstraint("workspace_id", "item_id", "attempt"),
     tenant_fk("item_id", "work_items", ondelete="CASCADE"),
 )

@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The workers that can run each step of a run."""
 
 from typing import Final
@@ -6,6 +7,7 @@ from uuid import UUID
 from runlane.core.read_models import described, read_model
 from runlane.db.connection import Connection, Record
 from runlane.registry.inspection.queries import get_run_summary
+from runlane.work.release_tasks import is_left_alone_sql
 from runlane.work.workers import list_queue_workers
 from runlane_sdk._engine.step_graph import TASK_PREFIX, WORKFLOW_TOOLSET
 
@@ -21,7 +23,7 @@ class StepWorkers:
 
 
 # A scan worker counts if it may take the jobs of any of the run's targets. See `fleet.routing`.
-_STEPS: Final = """
+_STEPS: Final = f"""
 WITH networks AS (
   SELECT DISTINCT t.network_id FROM run_targets r JOIN targets t ON t.id = r.target_id WHERE r.run_id = $2)
 SELECT s.step_id, s.task, s.tool_id, t.toolset,
@@ -37,11 +39,16 @@ SELECT s.step_id, s.task, s.tool_id, t.toolset,
     SELECT unnest(i.refused_by)
     FROM jobs j JOIN work_items i ON i.workspace_id = $1 AND i.id = j.work_item_id
     WHERE s.task IS NOT NULL AND j.run_id = $2 AND j.step_id = s.step_id AND j.completed_at IS NULL
-    UNION
-    SELECT k.worker FROM work_kinds k, job_histories h
-    WHERE h.id = $2 AND k.name = s.task AND k.live_until > statement_timestamp()
-      AND k.signature <> h.definition #>> ARRAY['jobs', s.step_id, 'signature']
-  ) AS incompatible
+  ) AS incompatible,
+  ARRAY(
+    SELECT k.worker FROM work_kinds k, LATERAL (
+      SELECT k.name AS kind, k.spec ->> 'lane' AS lane, ARRAY(
+        SELECT unnest(i.refused_by)
+        FROM jobs j JOIN work_items i ON i.workspace_id = $1 AND i.id = j.work_item_id
+        WHERE j.run_id = $2 AND j.step_id = s.step_id AND j.completed_at IS NULL) AS refused_by) item
+    WHERE k.name = s.task AND k.live_until > statement_timestamp()
+      AND {is_left_alone_sql("k.worker", "item")}
+  ) AS replaced
 FROM run_steps s JOIN tools t ON t.id = s.tool_id
 WHERE s.workspace_id = $1 AND s.run_id = $2 AND (s.task IS NOT NULL OR t.toolset <> $3)
 ORDER BY s.opened_at, s.position
@@ -58,9 +65,8 @@ async def list_step_workers(conn: Connection, workspace_id: UUID, run_id: UUID) 
     steps = []
     for step in await conn.fetch(_STEPS, workspace_id, run_id, WORKFLOW_TOOLSET):
         if task := step["task"]:
-            names = [
-                each.name for each in online if task in each.tasks and each.name not in step["incompatible"]
-            ]
+            unable = {*step["incompatible"], *step["replaced"]}
+            names = [each.name for each in online if task in each.tasks and each.name not in unable]
         else:
             names = step["scan_workers"]
         runs = f"{TASK_PREFIX}{task}" if task else step["tool_id"]
@@ -71,6 +77,8 @@ async def list_step_workers(conn: Connection, workspace_id: UUID, run_id: UUID) 
 def _describe_remedy(step: Record) -> str:
     if step["incompatible"]:
         return "Start `runlane worker queue` with the version of the code that this run needs."
+    if step["replaced"]:
+        return "Start a worker of the current release, or use `runlane workflow rollback`."
     if step["task"]:
         return "Start `runlane worker queue` with this task's module in `--app`, and serve its queue."
     return f"Add a scan worker with the toolset {step['toolset']} in the targets' network."

@@ -59,7 +59,9 @@ WHERE s.tool_id IN ('{WorkflowTool.TASK}', '{WorkflowTool.CHILD}') AND EXISTS (
 """
 
 _RESULT: Final = f"""
-SELECT j.result::text, j.snapshot FROM run_steps own, run_steps s, LATERAL (
+SELECT j.result::text, j.snapshot,
+  coalesce(j.release, (SELECT release FROM job_histories WHERE id = j.run_id))
+FROM run_steps own, run_steps s, LATERAL (
   SELECT * FROM jobs WHERE run_id = coalesce(s.copied_from, s.run_id) AND step_id = s.step_id
     AND status = {COMPLETED} {AS_LOOKUP}) j
 WHERE own.run_id = $1 AND own.step_id = $2 AND s.run_id = $3 AND s.step_id = own.config ->> 'result'
@@ -150,8 +152,9 @@ async def copy_outcomes(
 
 async def _copy_result(conn: Connection, run_id: UUID, step: Step, child: Record) -> JobEnding:
     await conn.execute(_RETURN_SUPPLIERS, run_id, child["id"])
-    value, snapshot = await conn.fetchrow(_RESULT, run_id, step.step_id, child["id"]) or (None, None)
-    return JobEnding(child["job_id"], result=value, snapshot=snapshot)
+    found = await conn.fetchrow(_RESULT, run_id, step.step_id, child["id"])
+    value, snapshot, release = found or (None, None, None)
+    return JobEnding(child["job_id"], result=value, snapshot=snapshot, release=release)
 
 
 async def _load_outcome(conn: Connection, child: Record, effects: Record) -> ChildOutcome:

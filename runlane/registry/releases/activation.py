@@ -24,6 +24,7 @@ from runlane.registry.automation.schedules import NewSchedule, ScheduleChanges, 
 from runlane.registry.definitions import service as definitions
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.releases.model import Declaration, Release, declare
+from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.triggers import select_workspaces
 from runlane_sdk._transport.protocol import WorkflowSpec
 
@@ -89,6 +90,7 @@ async def make_current(conn: Connection, release: Release, rollback: AuditContex
     await query.execute(
         conn, update(releases).filter_by(name=release.name).values(current_since=func.clock_timestamp())
     )
+    await conn.execute(NOTIFY_WORKERS)  # Its workers have left items to the release that was current.
     action = AuditAction.RELEASE_ROLLBACK if rollback else AuditAction.RELEASE_DEPLOY
     for workspace_id in sorted({each for each, _ in wanted} | {row["workspace_id"] for row in saved}):
         entry = AuditEntry(action, workspace_id, workspace_subject(workspace_id), None, value=release.name)

@@ -1,6 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """What people need to know about releases: who serves them, and which runs still use them."""
 
+from dataclasses import replace
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -8,6 +9,7 @@ from uuid import UUID
 from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.registry.releases.check import check_release
 
 RECENT_RELEASES: Final = 5
 
@@ -23,11 +25,18 @@ class ReleaseSummary:
     workers: list[str] = described("The names of its online workers.")
     open_runs: int = described("This workspace's runs that started with it and have not ended.")
     created_at: datetime
+    is_needed: bool | None = described(
+        "For a replaced release with workers: whether they can run something that the current one cannot. "
+        "Null for any other."
+    )
+    needed_for: str | None = described("What its workers are needed for, in words.")
 
 
 # Index: job_histories_open_by_workspace.
 _RELEASES: Final = f"""
-SELECT name, application, is_current, previous, workers, open_runs, created_at FROM (
+SELECT name, application, is_current, previous, workers, open_runs, created_at, NULL AS is_needed,
+  NULL AS needed_for
+FROM (
   SELECT r.name, r.application, r.current_since IS NOT NULL AS is_current, r.previous, r.created_at,
     coalesce(w.workers, '{{}}') AS workers, coalesce(h.open_runs, 0) AS open_runs,
     row_number() OVER (PARTITION BY r.application ORDER BY r.created_at DESC) AS age
@@ -41,6 +50,20 @@ SELECT name, application, is_current, previous, workers, open_runs, created_at F
 ) listed
 WHERE $2 OR is_current OR workers <> '{{}}' OR open_runs > 0 OR age <= {RECENT_RELEASES}
 ORDER BY application, age
+"""
+
+# What the online workers of the release $1 serve, and the current release $2 has, or may have in a module
+# that it has not loaded, without a worker.
+_UNSERVED: Final = """
+SELECT CASE WHEN t.name IS NULL THEN 'the modules ' || array_to_string(k.modules, ', ')
+  ELSE 'the queue ' || (k.spec ->> 'lane') END
+FROM release_workers w JOIN work_kinds k USING (worker) JOIN releases current ON current.name = $2
+LEFT JOIN release_tasks t ON t.release = current.name AND t.name = k.name
+WHERE w.release = $1 AND w.live_until > statement_timestamp()
+  AND (k.lanes = '{}' OR k.spec ->> 'lane' = ANY (k.lanes))
+  AND CASE WHEN t.name IS NULL THEN NOT k.modules <@ current.modules
+    ELSE t.queues <> '{}' AND k.spec ->> 'lane' <> ALL (t.queues) END
+ORDER BY 1 LIMIT 1
 """
 
 
@@ -64,7 +87,30 @@ async def list_releases(conn: Connection, workspace_id: UUID, *, is_complete: bo
 
     Unless `is_complete`, these are only the latest few, the current one, and those with workers or open runs.
     """
-    return await query.fetch_all(conn, _RELEASES, ReleaseSummary, workspace_id, is_complete)
+    found = await query.fetch_all(conn, _RELEASES, ReleaseSummary, workspace_id, is_complete)
+    needs: dict[str, str | None] = {}
+    for current in (each for each in found if each.is_current):
+        siblings = (each for each in found if each.application == current.application and not each.is_current)
+        if replaced := [each.name for each in siblings if each.workers]:
+            counts = (await check_release(conn, workspace_id, current.name, replaced)).needs
+            for name in replaced:
+                needs[name] = _describe_need(counts[name], await conn.fetchval(_UNSERVED, name, current.name))
+    return [
+        replace(each, is_needed=bool(needs[each.name]), needed_for=needs[each.name])
+        if each.name in needs
+        else each
+        for each in found
+    ]
+
+
+def _describe_need(stranded: int, unserved: str | None) -> str | None:
+    if unserved:
+        return f"The current release has had no worker for {unserved} yet."
+    return (
+        f"The current release cannot continue {stranded:,} of the open runs and waiting tasks."
+        if stranded
+        else None
+    )
 
 
 async def list_release_warnings(conn: Connection, workspace_id: UUID, name: str | None = None) -> list[str]:

@@ -18,13 +18,10 @@ from runlane.core.errors import Invalid, Refused
 from runlane.core.validation import raising_invalid
 from runlane.db import parking, query
 from runlane.db.connection import Connection, Record
-from runlane.db.tables import job_histories, releases, workflow_definitions
+from runlane.db.tables import job_histories
 from runlane.registry.definitions.service import (
-    LIVE_DEFINITIONS,
     ResolvedDefinition,
-    SavedDefinition,
     find_definition,
-    read_definition,
 )
 from runlane.registry.jobs import child_jobs
 from runlane.registry.jobs.step_counts import count_step_jobs
@@ -34,9 +31,13 @@ from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.limits import TOO_MANY_OPEN
 from runlane.registry.lifecycle.run_links import IS_LAST
 from runlane.registry.lifecycle.states import JobStatus
+from runlane.registry.releases.child_workflows import find_in_release, select_release
+from runlane.registry.releases.step_fit import declare
+from runlane.registry.releases.stored_runs import CodeLoader
 from runlane.registry.runs import cancel, rerun, start
-from runlane.registry.runs.lookups import LockedRun, lock_run, read_result
+from runlane.registry.runs.lookups import LockedRun, find_writer, lock_run, read_result
 from runlane.registry.runs.start import RunLinks
+from runlane.work.declared_types import Misfit, Reader
 from runlane_sdk._engine import linked_runs
 from runlane_sdk._engine.arguments import INPUT, get_input_key
 from runlane_sdk._engine.definitions.children import MAX_DEPTH
@@ -75,13 +76,15 @@ FROM workspaces WHERE id = $1
 # By element, the latest job that has had a child, unless the step's effect is to be repeated with new keys.
 _EARLIER_JOBS: Final = f"""
 SELECT DISTINCT ON (1) coalesce(e.spec ->> 'identity', '') AS identity, e.status, e.reason, e.result::text,
-  e.snapshot, e.child_id, e.is_outcome_unknown,
+  e.snapshot, e.child_id, e.is_outcome_unknown, coalesce(e.release, h.release) AS release,
+  h.release AS parent_release,
   CASE WHEN e.run_id = ANY (s.resumes) THEN e.run_id END AS copied_from,
   (SELECT input_digest FROM job_histories WHERE id = e.child_id) AS input_digest,
   (SELECT id FROM job_histories WHERE parent_id = e.run_id AND parent_job_id = e.id AND {IS_LAST}) AS last_id
 FROM run_steps s
 JOIN run_steps earlier ON earlier.run_id = ANY ($3::uuid[]) AND earlier.step_id = s.step_id
 JOIN jobs e ON e.run_id = earlier.run_id AND e.step_id = earlier.step_id
+JOIN job_histories h ON h.id = e.run_id
 WHERE s.run_id = $1 AND s.step_id = $2 AND e.child_id IS NOT NULL AND e.completed_at IS NOT NULL
   AND coalesce(e.spec ->> 'identity', '') = ANY ($4::text[])
   AND (coalesce(earlier.key_seed, earlier.run_id) = coalesce(s.key_seed, s.run_id)
@@ -178,7 +181,7 @@ class _Starter:
         self._parent = parent
         self._step = step
         self._options = options
-        self._workflow: ResolvedDefinition | None = None
+        self._workflows: dict[str | None, ResolvedDefinition] = {}  # By release.
 
     async def find_earlier_jobs(self, jobs: list[Record]) -> dict[str, Record]:
         """Return, by element, the jobs whose children a rerun keeps or resumes."""
@@ -196,31 +199,39 @@ class _Starter:
         if "reason" in job["spec"]:  # It has no element.
             await end_jobs(conn, [JobEnding(job["id"], job["spec"]["reason"], job["spec"]["error"])])
             return False
-        given = await self._read_input(job)
+        stored = await self._read_input(job)
+        found, given = await self._select_workflow(job, stored)
         timeout = self._options.timeout
         links = RunLinks(
             parent_id=self._parent.id,
             parent_job_id=job["id"],
             depth=self._parent.depth + 1,
             expires_at=job["now"] + timeout if timeout else None,
-            input_digest=digest_input((await self._find_workflow()).definition.as_json(), given.values),
+            input_digest=digest_input(found.definition.as_json(), given.values),
         )
-        if not earlier or earlier["input_digest"] != links.input_digest:
-            child_id = await self._start_run(given, links)
+        if not (earlier and await self._has_same_input(earlier, stored, links)):
+            child_id = await self._start_run(found, given, links)
         elif earlier["status"] == JobStatus.COMPLETED:
             await conn.execute(_LINK, job["id"], earlier["child_id"], earlier["copied_from"])
-            await end_jobs(
-                conn, [JobEnding(job["id"], result=earlier["result"], snapshot=earlier["snapshot"])]
-            )
+            kept = {name: earlier[name] for name in ("result", "snapshot", "release")}
+            await end_jobs(conn, [JobEnding(job["id"], **kept)])
             return False
         else:
-            child_id = await rerun.resume_child(conn, self._parent, earlier["last_id"], links)
+            target = None if earlier["parent_release"] == self._parent.release else found
+            child_id = await rerun.resume_child(conn, self._parent, earlier["last_id"], links, target)
         await conn.execute(_LINK, job["id"], child_id, None)
         await start_jobs(conn, [job["id"]])
         return True
 
-    async def _start_run(self, given: PassedInput, links: RunLinks) -> UUID:
-        found = await self._find_workflow()
+    async def _has_same_input(self, earlier: Record, given: PassedInput, links: RunLinks) -> bool:
+        """Return whether an earlier child had this input. Its version may have had other defaults."""
+        if earlier["input_digest"] == links.input_digest:
+            return True
+        statement = select(job_histories.c.definition).filter_by(id=earlier["child_id"])
+        definition = await query.fetch_value(self._conn, statement)
+        return bool(definition and earlier["input_digest"] == digest_input(definition, given.values))
+
+    async def _start_run(self, found: ResolvedDefinition, given: PassedInput, links: RunLinks) -> UUID:
         if links.depth > MAX_DEPTH:  # A saved definition has changed since the root started.
             detail = f"Children can be nested {MAX_DEPTH} levels deep. Use `repeat` instead of recursion."
             raise Invalid(detail, code="definition.invalid")
@@ -250,25 +261,34 @@ class _Starter:
                 *await read_result(self._conn, parent.id, source), is_typed=is_typed
             )
 
-    async def _find_workflow(self) -> ResolvedDefinition:
-        if self._workflow is None:
-            found = await self._find_in_release() or await find_definition(
-                self._conn, self._parent.workspace_id, self._options.workflow
-            )
-            self._workflow = replace(found, definition=replace(found.definition, on=()))
-        return self._workflow
-
-    async def _find_in_release(self) -> ResolvedDefinition | None:
-        """Return the child as the parent's release declares it, which may no longer be the current one."""
+    async def _select_workflow(
+        self, job: Record, given: PassedInput
+    ) -> tuple[ResolvedDefinition, PassedInput]:
+        """Return the version that a job's child gets, and its input as that version reads it."""
         parent = self._parent
         name = self._options.workflow
-        declared = select(releases.c.workflows[name]["spec"]["definition"]).filter_by(name=parent.release)
-        if not (parent.release and (document := await query.fetch_value(self._conn, declared))):
-            return None
-        definition = await read_definition(self._conn, parent.workspace_id, document)
-        statement = LIVE_DEFINITIONS.filter_by(workspace_id=parent.workspace_id, name=name)
-        statement = statement.where(workflow_definitions.c.release.is_not(None))
-        if not (saved := await query.fetch_optional(self._conn, statement, SavedDefinition)):
-            return ResolvedDefinition(definition, release=parent.release)
-        version = saved.version if saved.release == parent.release else None
-        return ResolvedDefinition(definition, saved.id, version, parent.release)
+        source = self._step.for_each or self._options.input or ""
+        writer, is_copied = await find_writer(self._conn, parent, source, job["subject_id"])
+        if not is_copied:
+            release = await select_release(self._conn, name, parent.release, writer)
+            return await self._find_workflow(release), given
+        # The parent was rerun on its release, so its children follow, whichever release wrote their input.
+        found = await self._find_workflow(parent.release)
+        written = (await CodeLoader(self._conn).load(writer)).find_input_type(name)
+        wanted = declare(found.definition.input_schema)
+        try:
+            values = (
+                given.values
+                if wanted.accepts(given.values)
+                else Reader().read(given.values, written, wanted, "input")
+            )
+        except Misfit as misfit:
+            raise Invalid(str(misfit), code="run.input") from None
+        return found, replace(given, values=values)
+
+    async def _find_workflow(self, release: str | None) -> ResolvedDefinition:
+        if release not in self._workflows:
+            where = (self._conn, self._parent.workspace_id, self._options.workflow)
+            found = await find_in_release(*where, release) or await find_definition(*where)
+            self._workflows[release] = replace(found, definition=replace(found.definition, on=()))
+        return self._workflows[release]

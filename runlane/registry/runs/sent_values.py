@@ -8,7 +8,7 @@ Source: `docs/guides/workflows/repeat.md`, "Send values to a chain".
 """
 
 from datetime import datetime
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy import func, literal_column, select
@@ -18,16 +18,18 @@ from runlane.core.errors import Conflict, Invalid
 from runlane.core.offload import run_in_thread
 from runlane.core.read_models import described, read_model
 from runlane.db import query
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, encode_json
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import job_histories, sent_values
 from runlane.registry.definitions.model import Definition
 from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
+from runlane.registry.releases.step_fit import read_unread_value
 from runlane.registry.runs.lookups import LockedRun
+from runlane.work.declared_types import Misfit
+from runlane.work.model import keep_floats
 from runlane_sdk._engine.linked_runs import MAX_UNREAD_VALUES, describe_full_queue, describe_other_value
-from runlane_sdk._engine.step_graph import WorkflowTool
 from runlane_sdk._values.json_schemas import list_schema_errors
-from runlane_sdk._values.untyped import as_plain_json
+from runlane_sdk._values.untyped import add_tags, as_plain_json
 
 _ORDERS: Final[Orders] = {"created_at": (sent_values.c.id,)}
 _VALUE: Final = literal_column(without_snapshot_sql("sent_values.value"), JSONB)
@@ -40,6 +42,7 @@ _INSERT: Final = """
 INSERT INTO sent_values (workspace_id, chain_id, step_id, key, value, sent_by)
 VALUES ($1, $2, $3, $4, $5::text::jsonb, $6)
 """
+_REPLACE: Final = "UPDATE sent_values SET value = $2::text::jsonb WHERE id = $1"
 _TAKE: Final = """
 WITH taken AS (
   UPDATE sent_values SET run_id = $1
@@ -109,18 +112,28 @@ async def list_unread(
     )
 
 
-async def check_unread(conn: Connection, run: LockedRun, definition: Definition) -> None:
-    """Raise `step.value` unless a new version of the chain's workflow can receive all unread values."""
-    receiving = (step for step in definition.steps if step.tool_id == WorkflowTool.RECEIVE)
-    schemas = {step.step_id: step.config.get("schema", {}) for step in receiving}
-    statement = select(*sent_values.c["step_id", "key"], _VALUE).where(_is_unread(run.workspace_id, run.id))
+async def fit_unread(conn: Connection, run: LockedRun, definition: Definition) -> None:
+    """Prepare a chain's unread values for a new version of its workflow, or raise `step.value`.
+
+    A value loses the fields that the new version lacks, provided that nobody has set them.
+    """
+    own: Any = run.definition["jobs"]
+    new = definition.as_json()["jobs"]
+    columns = sent_values.c["id", "step_id", "key"]
+    statement = select(*columns, _VALUE).where(_is_unread(run.workspace_id, run.id))
     rows = await query.fetch_records(conn, statement.order_by(sent_values.c.id))
 
-    def check() -> None:
-        for step_id, key, value in rows:
-            schema = schemas.get(step_id)
-            if not isinstance(schema, dict) or list_schema_errors(schema, as_plain_json(value), "value"):
+    def list_changes() -> list[tuple[UUID, str]]:
+        changes = []
+        for value_id, step_id, key, value in rows:
+            try:
+                fitted = read_unread_value(value, step_id, own, new)
+            except Misfit as misfit:
                 detail = f"The new version cannot receive the unread value {key!r} of step '{step_id}'."
-                raise Invalid(detail, code="step.value")
+                raise Invalid(f"{detail} {misfit}", code="step.value") from None
+            if list_schema_errors(new[step_id]["config"].get("schema", {}), as_plain_json(value), "value"):
+                changes.append((value_id, keep_floats(encode_json(add_tags(fitted)))))
+        return changes
 
-    await run_in_thread(run.workspace_id, check)
+    if changes := await run_in_thread(run.workspace_id, list_changes):
+        await conn.executemany(_REPLACE, changes)

@@ -52,6 +52,7 @@ class InFlightItem:
     limits: AttemptLimits
     is_prefetched: bool = False
     is_unrepeatable: bool = False  # The item may run at most once.
+    payload: Mapping[str, object] | None = None  # As the worker's version of the task reads it.
     claimed_at: float = field(default_factory=time.monotonic)
     child: HandlerProcess | None = None  # The process that is running the item or will run it next.
     is_submitted: bool = False  # A process has received the item, so its handler may have been called.
@@ -149,6 +150,8 @@ def build_request(claimed: ClaimedItem, payload: object) -> AttemptRequest:
         traceparent=provenance.get("traceparent"),
         has_typed_element=provenance.get("has_typed_element", False),
         signature=provenance.get("signature"),
+        needs_adaptation="signature" in provenance
+        and claimed.release not in (None, provenance.get("release")),
         results=provenance.get("results", {}),
     )
 

@@ -189,7 +189,7 @@ class InputType(ValueType):
                 return self._validate_field(name, stored)
         if field.annotation is bytes and issubclass(self.annotation, BaseModel):
             return TypeAdapter(bytes, config=self.annotation.model_config).validate_json(json.dumps(stored))
-        return _restore_by_type(field.annotation, stored, is_validated=is_validated)
+        return restore_by_type(field.annotation, stored, is_validated=is_validated)
 
     def _validate_field(self, name: str, stored: object) -> Any:
         """Restore one field with its own validators, whatever the other fields hold.
@@ -216,7 +216,8 @@ class InputType(ValueType):
         return key in self._defaults and self._defaults[key] == _as_text(value)
 
 
-def _restore_by_type(annotation: Any, stored: Any, *, is_validated: bool) -> Any:
+def restore_by_type(annotation: Any, stored: Any, *, is_validated: bool) -> Any:
+    """Restore JSON values. If they are already validated, no validator may change or refuse them."""
     for each in list_alternatives(annotation):
         with suppress(Exception):  # A validator can raise anything.
             value = Codec[Any](_TIMELESS.get(each, each)).decode(json.dumps(stored))
@@ -227,7 +228,7 @@ def _restore_by_type(annotation: Any, stored: Any, *, is_validated: bool) -> Any
             return InputType(each).restore_accepted(stored, is_validated=is_validated)
         if get_origin(each) is list and isinstance(stored, list):
             element = find_element_type(each)
-            return [_restore_by_type(element, member, is_validated=is_validated) for member in stored]
+            return [restore_by_type(element, member, is_validated=is_validated) for member in stored]
     raise ValueError(f"The stored value is no {annotation}.")
 
 

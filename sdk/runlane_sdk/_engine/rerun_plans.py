@@ -80,10 +80,10 @@ def plan_rerun(
             )
             raise build_conflict(detail, "run.not_undone")
     plan = replace(plan, renewed=plan.renewed - standing.keys())
-    return _protect_pivots(steps, plan, {from_step, *pivots})
+    return protect_pivots(steps, plan, {from_step, *pivots})
 
 
-def _protect_pivots(steps: Sequence[Step], plan: RerunPlan, named: Collection[str | None]) -> RerunPlan:
+def protect_pivots(steps: Sequence[Step], plan: RerunPlan, named: Collection[str | None]) -> RerunPlan:
     """Raise `run.past_pivot` if a plan redoes work that a pivot has made final, unless that pivot is `named`.
 
     Final are the pivot's completed jobs, the tasks that led up to them, and the steps that a person has
@@ -141,7 +141,7 @@ def _plan_part(
         detail = "No step of the run failed or was cancelled. Rerun all of it, or from a step."
         raise build_conflict(detail, "run.not_failed")
     resumed = incomplete | _find_resumed(steps, repeated, incomplete, from_step)
-    repeated = _add_clean_up(steps, _add_approvals(steps, repeated))
+    repeated = _add_clean_up(steps, add_approvals(steps, repeated))
     return RerunPlan(repeated, resumed, _find_renewed(steps, repeated, resumed, from_step))
 
 
@@ -255,7 +255,7 @@ def _find_renewed(
     return renewed.intersection(repeated)
 
 
-def _add_approvals(steps: Sequence[Step], repeated: Collection[str]) -> set[str]:
+def add_approvals(steps: Sequence[Step], repeated: Collection[str]) -> set[str]:
     """Add the approvals that were given above the repeated steps, because each holds for one run."""
     above = map_upstream(steps, [step for step in steps if step.step_id in repeated and not step.undoes])
     given = {step.step_id for step in steps if step.is_approval and step.status is StepStatus.COMPLETED}
@@ -312,5 +312,5 @@ def plan_job_rerun(steps: Sequence[Step], step_id: str, *, follow: bool) -> dict
     needed = {each for key in repeated for each in above[key]}
     # A running step has already passed the job's host on.
     passed = {key for key in needed if by_id[key].status in (StepStatus.COMPLETED, StepStatus.RUNNING)}
-    left = by_id.keys() - _add_approvals(steps, repeated)
+    left = by_id.keys() - add_approvals(steps, repeated)
     return {key: StepStatus.COMPLETED if key in passed else StepStatus.SKIPPED for key in left}

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
+from runlane_sdk._engine.definitions.model import Definition
+from runlane_sdk._engine.handovers import PastWork, plan_handover
 from runlane_sdk._engine.refusals import build_conflict, build_invalid
 from runlane_sdk._engine.rerun_plans import RerunPlan, plan_rerun
 from runlane_sdk._engine.step_graph import LooseEnds, Step, StepStatus, find_loose_ends, list_undone
@@ -117,6 +119,19 @@ def decide_rerun(run: EndedRun, request: RerunRequest) -> Rerun:
         owed_undos=find_loose_ends(run.steps).owed_undos if plan.only_undoes else [],
         leaves_chain=run.latest_id is not None,
     )
+
+
+def decide_handover(run: EndedRun, definition: Definition, past: PastWork, request: RerunRequest) -> Rerun:
+    """Like `decide_rerun`, for a rerun with another release's `definition`. The run must owe no due undo.
+
+    Raises:
+        ApiError: Those of `plan_handover`; `run.has_next`; `run.is_child`; `run.not_undone`.
+    """
+    _check_links(run, request)
+    plan, steps = plan_handover(run.steps, definition, past, request.from_step, request.pivots)
+    undone = list_undone(run.steps)
+    inherited = [_inherit(step, run.executions.get(step.step_id), plan, undone) for step in steps]
+    return Rerun(plan, inherited, keeps_validation=True, owed_undos=[], leaves_chain=False)
 
 
 def _check_links(run: EndedRun, request: RerunRequest) -> None:

@@ -78,7 +78,9 @@ class AttemptRequest(BaseModel):
     has_typed_element: bool = False
     """Whether the payload has a fan-out's element, with types that its JSON lacks."""
     signature: str | None = None
-    """The `Task.signature` that a workflow's step requires."""
+    """The `Task.signature` that a workflow's step had when its run began."""
+    needs_adaptation: bool = False
+    """Whether the step belongs to another release than the worker, or its run holds values of one."""
     results: dict[str, ResultRef] = {}
     """By parameter, the results of other steps to add to the payload."""
 
@@ -143,6 +145,15 @@ class WorkflowSpec(Payload):
     workspace: str | None = None
 
 
+class TaskTypes(Payload):
+    """The declared types of a task or a step's function, as JSON Schemas. Both are empty if not known."""
+
+    signature: str = ""
+    parameters: dict[str, Any] = {}  # noqa: RUF012
+    first_parameter: str = ""
+    result: dict[str, Any] = {}  # noqa: RUF012
+
+
 class ReadyMessage(Payload):
     """A handler process's message that it has imported its handlers and can accept work.
 
@@ -152,6 +163,8 @@ class ReadyMessage(Payload):
     type: Literal["ready"] = "ready"
     kinds: tuple[KindSpec, ...] = ()
     workflows: tuple[WorkflowSpec, ...] = ()
+    types: dict[str, TaskTypes] = Field({}, exclude_if=lambda types: not types)
+    """By kind. Sent only if the worker asks for them, which one of 0.3.0 does not."""
     statements: frozenset[str] = frozenset()
     has_stop_hooks: bool = False
     retried_timeouts: frozenset[str] = frozenset()

@@ -5,7 +5,7 @@ import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import is_dataclass
 from datetime import datetime
-from types import NoneType, UnionType
+from types import CodeType, NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin
 
 from pydantic import AwareDatetime, BaseModel, FutureDatetime, NaiveDatetime, PastDatetime, TypeAdapter
@@ -180,17 +180,65 @@ def build_schema(annotation: Any) -> dict[str, Any]:
     return TypeAdapter(annotation).json_schema(schema_generator=_ClosedSchema)
 
 
+class _DeclaredSchema(_ClosedSchema):
+    """Says what a function can be given. Unlike the server, its process can call a default factory."""
+
+    def typed_dict_schema(self, schema: core_schema.TypedDictSchema) -> JsonSchemaValue:
+        result = super().typed_dict_schema(schema)
+        config = getattr(schema.get("cls"), "__pydantic_config__", {})
+        return result if config.get("extra") else {"additionalProperties": False, **result}
+
+    def dataclass_schema(self, schema: core_schema.DataclassSchema) -> JsonSchemaValue:
+        result = super().dataclass_schema(schema)
+        if getattr(schema["cls"], "__pydantic_config__", {}).get("extra") == "ignore":
+            del result["additionalProperties"]
+        return result
+
+    def field_is_required(self, field: Any, total: bool) -> bool:
+        return not _is_constant(field["schema"].get("default_factory")) and super().field_is_required(
+            field, total
+        )
+
+    def get_default_value(self, schema: Any) -> Any:
+        factory = schema.get("default_factory")
+        return factory() if _is_constant(factory) else super().get_default_value(schema)
+
+
+def _is_constant(factory: Any) -> bool:
+    """Return whether a default factory provably makes the same value each time, as `lambda: ["en"]` does."""
+    if code := getattr(factory, "__code__", None):
+        has_inner_code = any(isinstance(each, CodeType) for each in code.co_consts)
+        return not (code.co_names or code.co_freevars or code.co_argcount or has_inner_code)
+    if isinstance(factory, type) and (issubclass(factory, BaseModel) or is_dataclass(factory)):
+        return '"required"' not in json.dumps(build_schema(factory))
+    return False
+
+
+def build_declared_schema(annotation: Any) -> dict[str, Any]:
+    """Like `build_schema`, for deciding whether another version's values fit this type."""
+    return TypeAdapter(annotation).json_schema(schema_generator=_DeclaredSchema)
+
+
 def digest_schemas(*schemas: dict[str, Any]) -> str:
     """Return a digest of the fields and types. Their order, defaults and documentation do not change it."""
-    digests = []
-    for schema in schemas:
-        # A reference stands for its model's content, not its name. Each round looks one model deeper.
-        models = {f"#/$defs/{name}": each for name, each in schema.get("$defs", {}).items()}
-        references: dict[str, str] = {}
-        for _ in models:
-            references = {name: _digest(_strip(each, references)) for name, each in models.items()}
-        digests.append(_digest(_strip(schema, references)))
-    return _digest(digests)
+    return _digest([digest_part(schema, digest_models(schema)) for schema in schemas])
+
+
+def digest_models(schema: Mapping[str, Any]) -> dict[str, str]:
+    """Return a digest for each reference in a schema, which stands for its model's content, not its name."""
+    models = {f"#/$defs/{name}": each for name, each in schema.get("$defs", {}).items()}
+    references: dict[str, str] = {}
+    for _ in models:  # Each round looks one model deeper.
+        previous = references
+        references = {name: digest_part(each, previous) for name, each in models.items()}
+        if references == previous:
+            break
+    return references
+
+
+def digest_part(schema: Mapping[str, Any], references: Mapping[str, str]) -> str:
+    """Return the digest of a part of a schema, given the `digest_models` of the whole."""
+    return _digest(_strip(schema, references))
 
 
 def _digest(value: object) -> str:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from jsonschema.protocols import Validator
 
 _HAS_JSONSCHEMA: Final = find_spec("jsonschema") is not None
-_FORMATS: Final = {
+FORMATS: Final = {
     "date": SchemaValidator(core_schema.date_schema()),
     "date-time": SchemaValidator(core_schema.datetime_schema()),
     "duration": SchemaValidator(core_schema.timedelta_schema()),
@@ -65,7 +65,7 @@ def _build_validator_class() -> Any:
 
     keywords = {
         "pattern": lambda _, pattern, value, _schema: check_text(compile_pattern(pattern), value),
-        "format": lambda _, name, value, _schema: check_text(_FORMATS.get(name), value),
+        "format": lambda _, name, value, _schema: check_text(FORMATS.get(name), value),
         # Left to the handler, because hostile input makes the first two slow and the third rounds floats.
         **dict.fromkeys(("patternProperties", "uniqueItems", "multipleOf"), lambda *_: ()),
     }

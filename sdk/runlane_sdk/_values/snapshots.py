@@ -179,6 +179,13 @@ def _list_field_names(cls: type) -> set[str]:
     return {each.name for each in dataclasses.fields(cls)} if dataclasses.is_dataclass(cls) else set()
 
 
+def _check_names(cls: type, stored: Collection[str], unset: Collection[str]) -> None:
+    """Raise `ValueError` if a field may have been renamed. Its alias may still find it in the JSON values."""
+    names = _list_field_names(cls)
+    if (gone := set(stored).difference(names, unset)) and names.difference(stored):
+        raise ValueError(f"{cls.__name__} no longer has the field {min(gone)!r}.")
+
+
 def _name(cls: type) -> str:
     return _STORED_NAMES.get(cls) or f"{cls.__module__}:{cls.__qualname__}"
 
@@ -316,12 +323,16 @@ class _Reader:
         return _get_codec(cls).decode(json.dumps(plain))
 
     def _read_dataclass(self, name: str, fields: dict[str, Any]) -> object:
-        return build_object(self._find_class(name, object, fields), fields)
+        cls = self._find_class(name, object, fields)
+        _check_names(cls, fields, ())
+        return build_object(cls, fields)
 
     def _read_model(
         self, name: str, fields: dict[str, Any], unset: list[str], extra: Any, private: Any
     ) -> object:
-        model = build_object(self._find_class(name, BaseModel, fields), fields)
+        cls = self._find_class(name, BaseModel, fields)
+        _check_names(cls, fields, unset)
+        model = build_object(cls, fields)
         model.model_fields_set.difference_update(unset)
         if extra:
             model.model_extra.update(extra)

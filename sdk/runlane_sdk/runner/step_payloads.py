@@ -14,13 +14,20 @@ from copy import deepcopy
 from importlib import import_module
 from types import NoneType
 from typing import Any, Final, NoReturn
-from uuid import UUID
 
 from pydantic import ValidationError
 from pydantic_core import to_jsonable_python
 
-from runlane_sdk._engine.arguments import ELEMENT, INPUT, ResultRef, get_input_key, takes_element_first
-from runlane_sdk._engine.input_types import InputType, InputValidation
+from runlane_sdk._engine.arguments import (
+    ELEMENT,
+    INPUT,
+    ResultRef,
+    RunArguments,
+    get_input_key,
+    split_results,
+    takes_element_first,
+)
+from runlane_sdk._engine.input_types import InputType, InputValidation, restore_by_type
 from runlane_sdk._engine.run_keys import format_run_key
 from runlane_sdk._engine.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WorkflowTool
 from runlane_sdk._transport.failures import classify
@@ -37,13 +44,16 @@ from runlane_sdk.handlers import WorkHandler
 from runlane_sdk.kinds import Payload
 from runlane_sdk.outcomes import Failure
 from runlane_sdk.steps import (
+    ADAPT_STEP,
     GET_JOB_RESULT,
     GET_JOB_RESULTS,
     GET_JOB_SOURCES,
     GET_STEP,
     SAVE_VALIDATION,
+    Adaptation,
     JobResult,
     JobSources,
+    name_result,
 )
 from runlane_sdk.tasks import Task
 from runlane_sdk.workflows import DECLARED, StepFunction, Workflow
@@ -71,7 +81,7 @@ def read_step_payload(
         InvalidInput: An argument does not fit its parameter (`work.payload`), the run's input is not valid
             (`step.arguments`), or only another version of the code can restore a value (`work.unreadable`).
     """
-    if _takes_only_scalars(handler, request, workflow):
+    if not request.needs_adaptation and _takes_only_scalars(handler, request, workflow):
         plain = json.loads(request.payload)
         for name, ref in request.results.items():
             plain[name] = next((as_plain_json(job.value) for job in fetch_jobs(ref, call)), None)
@@ -122,19 +132,25 @@ class _Arguments:
         call: WorkerCall,
         workflow: Workflow[Any] | None,
     ) -> None:
-        self.plain: dict[str, Any] = json.loads(request.payload)
         self._restored: dict[str, object] = {}
         self._handler = handler
-        self._request = request
         self._call = call
         self._job = _ask(call, GET_JOB_SOURCES, request.id)
+        self._adapted: Mapping[str, Any] = {}
+        if request.needs_adaptation:
+            adaptation = _ask(call, ADAPT_STEP, request.id)
+            self._adapted = adaptation.values
+            self._job = _adapt_sources(self._job, adaptation)
+            request = _bind_again(request, self._job)
+        self._request = request
+        self.plain: dict[str, Any] = json.loads(request.payload)
         self._steps = self._job.definition["jobs"]
         self._step = self._steps[self._job.step_id]
         self._parameters = handler.parameters if isinstance(handler, Task) else {}
         self._workflow = workflow or (
             DECLARED.get(self._job.definition["name"]) if request.signature else None
         )
-        self._input = self._workflow and _Input(self._workflow.input, self._job, call, request.id)
+        self._input = self._workflow and _Input(self._workflow.input, self._job, call, request)
 
     def read(self) -> Payload:
         if self._input:
@@ -159,11 +175,11 @@ class _Arguments:
             return
         wanted = remove_shared_rules(self._get_annotation(name), written_as)
         if has_models(value):
-            # Another version of a model may have dropped fields, which parsing the payload reports.
-            is_same_version = self._request.signature and self._request.signature == self._handler.signature
-            if is_instance(value, wanted) and (is_same_version or is_open(wanted)):
+            # In YAML, another version of a model may have dropped fields, which parsing the payload reports.
+            is_judged = bool(self._request.signature)
+            if is_instance(value, wanted) and (is_judged or is_open(wanted)):
                 self._restored[name] = value
-            elif is_same_version:
+            elif is_judged:
                 with suppress(ValidationError):
                     self._restored[name] = Codec[Any](wanted).convert(value, forbid_extra=True)
         elif is_instance(value, wanted):
@@ -202,8 +218,15 @@ class _Arguments:
         """Return whether a schema was generated from a Python type that JSON does not have."""
         return bool(self._request.signature and _MORE_THAN_JSON.search(json.dumps(schema)))
 
-    def _read_result(self, name: str, ref: ResultRef) -> None:
+    def _fetch_jobs(self, ref: ResultRef) -> list[JobResult]:
         jobs = fetch_jobs(ref, self._call)
+        for index, job in enumerate(jobs if self._adapted else ()):
+            if (key := name_result(ref.step_id, job.subject_id)) in self._adapted:
+                jobs[index] = job.model_copy(update={"value": self._adapted[key]})
+        return jobs
+
+    def _read_result(self, name: str, ref: ResultRef) -> None:
+        jobs = self._fetch_jobs(ref)
         stand_ins = list_stand_ins(self._get_annotation(name), is_fan_out=ref.is_fan_out)
         if not stand_ins:
             jobs = [job for job in jobs if job.status == "completed"]
@@ -229,17 +252,13 @@ class _Arguments:
             self._offer(name, value, writer.annotation)
 
     def _restore(self, writer: ValueType, step_id: str, stored: object, snapshot: str | None) -> Any:
-        if self._steps[step_id]["run"] == WorkflowTool.CHILD:  # One of the child's tasks has written it.
-            return writer.restore_result(stored, snapshot, import_module)
-        if not (signature := self._steps[step_id].get("signature")):
+        step = self._steps[step_id]
+        # One of a child's tasks has written its result.
+        if not ("signature" in step or step["run"] == WorkflowTool.CHILD):
             return writer.refine(writer.restore(stored), snapshot)  # Any caller can send a value.
-        value = writer.restore_result(stored, snapshot, import_module)
-        step = self._workflow and self._workflow.steps.get(step_id)
-        if step and step.document.get("signature") != signature and has_models(value):
-            # A later version of a model ignores the fields that it has lost, and fills in its new ones.
-            with suppress(InvalidInput):  # It has no JSON to compare, for example because of a NaN.
-                _require_fields(as_plain_json(stored), dump_plain(value, "result"))
-        return value
+        if self._request.needs_adaptation:
+            return _restore_unchanged(writer, stored, snapshot)
+        return writer.restore_result(stored, snapshot, import_module)
 
     def _read_config(self) -> None:
         """Pass the objects that the workflow's code has given, unless the run has other values."""
@@ -292,10 +311,10 @@ class _Arguments:
         if spec.get("snapshot") or self._steps[source].get("for_each") or writer.annotation is Untyped:
             return self._restore(writer, source, stored, spec.get("snapshot"))
         with suppress(ValueError):
-            (element,) = writer.restore([stored])
+            (element,) = self._restore(writer, source, [stored], None)
             return element
         # A type such as `tuple[date, Decimal]` restores only the whole result.
-        (job,) = fetch_jobs(ResultRef(step_id=source), self._call)
+        (job,) = self._fetch_jobs(ResultRef(step_id=source))
         return _list_in_stored_order(self._restore(writer, source, job.value, job.snapshot))[
             self._job.subject_id.int - 1
         ]
@@ -312,6 +331,56 @@ class _Arguments:
             self._restored[name] = None if is_left_out else _convert(name, value, wanted)
         elif self._is_typed(self._job.definition.get("input_schema", {}).get("properties", {}).get(key)):
             self._require_annotation(name, "the workflow's input")
+
+
+def _adapt_sources(job: JobSources, adaptation: Adaptation) -> JobSources:
+    """Return the sources of a job as the worker's version reads them."""
+    step = job.definition["jobs"][job.step_id] | {
+        "arguments": adaptation.arguments,
+        "config": adaptation.config,
+    }
+    changes: dict[str, object] = {
+        "definition": job.definition | {"jobs": job.definition["jobs"] | {job.step_id: step}}
+    }
+    values = adaptation.values
+    fields = {key: each for source, each in values.items() if (key := get_input_key(source))}
+    if job.validation and job.validation.values:
+        validated = values.get(INPUT, job.validation.values) | fields
+        changes["validation"] = job.validation.model_copy(update={"values": validated})
+    else:
+        changes["input"] = values.get(INPUT, job.input) | fields
+    if ELEMENT in values:
+        element = job.spec.get("undone", job.spec) | {"element": values[ELEMENT]}
+        changes["spec"] = job.spec | ({"undone": element} if "undone" in job.spec else element)
+    return job.model_copy(update=changes)
+
+
+def _bind_again(request: AttemptRequest, job: JobSources) -> AttemptRequest:
+    values = (job.validation and job.validation.values) or job.input
+    arguments = RunArguments(job.definition, values, lambda name: WorkHandler.by_name[name].kind.spec)
+    payload, results = split_results(arguments.bind_job(job.step_id, job.spec, job.subject_id))
+    return request.model_copy(update={"payload": json.dumps(payload), "results": results})
+
+
+def _restore_unchanged(writer: ValueType, stored: object, snapshot: str | None) -> Any:
+    """Restore a result that another version has written, or raise `ValueError`.
+
+    The run has acted on it, and a person may have approved it. So a new validator must not change it.
+    """
+    with suppress(ValueError):  # A class or a field can have another name by now.
+        if snapshot:
+            return writer.restore_result(stored, snapshot, import_module)
+    if writer.codec.has_validators:
+        with suppress(ValueError, InvalidInput):
+            value = writer.restore(stored)
+            _require_kept(as_plain_json(stored), dump_plain(value, "result"))
+            return value
+        return restore_by_type(writer.annotation, stored, is_validated=True)
+    value = writer.restore(stored)
+    if snapshot:  # It may have been an instance of a subclass, with further fields.
+        with suppress(InvalidInput):  # It has no JSON to compare, for example because of a NaN.
+            _require_kept(as_plain_json(stored), dump_plain(value, "result"))
+    return value
 
 
 def _stand_in(job: JobResult, accepted: set[type]) -> Failure | None:
@@ -345,16 +414,18 @@ def _list_in_stored_order(elements: Any) -> list[Any]:
     return list(elements)
 
 
-def _require_fields(stored: object, kept: object) -> None:
-    """Raise `ValueError` if the JSON values `kept` lack a field of `stored`, at any depth."""
-    if isinstance(stored, dict):
+def _require_kept(stored: object, kept: object) -> None:
+    """Raise `ValueError` unless the JSON values `kept` have all of `stored`. They may have more fields."""
+    if isinstance(stored, dict) and isinstance(kept, dict):
         for key, each in stored.items():
-            if not isinstance(kept, dict) or key not in kept:
+            if key not in kept:
                 raise ValueError(f"The field {key!r} no longer exists.")
-            _require_fields(each, kept[key])
+            _require_kept(each, kept[key])
     elif isinstance(stored, list) and isinstance(kept, list):
         for pair in zip(stored, kept, strict=True):
-            _require_fields(*pair)
+            _require_kept(*pair)
+    elif stored != kept:
+        raise ValueError("A validator would change the value.")
 
 
 class _Input:
@@ -364,11 +435,14 @@ class _Input:
     or refuse what the run itself has caused, such as a name that is now taken.
     """
 
-    def __init__(self, input_type: InputType, job: JobSources, call: WorkerCall, item_id: UUID) -> None:
+    def __init__(
+        self, input_type: InputType, job: JobSources, call: WorkerCall, request: AttemptRequest
+    ) -> None:
         self.type = input_type
         self._job = job
         self._call = call
-        self._item_id = item_id
+        self._item_id = request.id
+        self._is_adapted = request.needs_adaptation
         self._validation = job.validation or InputValidation()
         self._is_same_version = job.definition.get("input_schema", {}) == input_type.schema
         self._outcome: Any = None
@@ -379,6 +453,8 @@ class _Input:
         if self._restore_snapshot():
             return
         self._validate()
+        if self._is_adapted and self._job.validation and self._is_accepted():
+            self._keep_accepted_values()
         if self._validation.by:
             return
         if isinstance(error := self._outcome, Exception):
@@ -392,6 +468,16 @@ class _Input:
                 self._require_same_key(validated.values or {})
             self._validation = _ask(self._call, SAVE_VALIDATION, validated)
         self._restore_snapshot()
+
+    def _keep_accepted_values(self) -> None:
+        """Undo what the validators of this version have made of an input that the run has acted on."""
+        if isinstance(self._outcome, Exception) or not self.type.codec.has_validators:
+            return
+        try:
+            _require_kept(self._values, self.type.dump_validated(self._outcome, self._values).values)
+        except ValueError:
+            with suppress(ValueError):  # No step takes a field that has another type by now.
+                self._outcome = self.type.restore_accepted(self._values, is_validated=True)
 
     def _require_same_key(self, validated: Mapping[str, Any]) -> None:
         """The server made the key before validation, so each spelling of one order would get its own run."""
@@ -413,6 +499,8 @@ class _Input:
             try:
                 self._outcome = self.type.restore_declared(snapshot)
             except ValueError as error:
+                if self._is_adapted:  # A class or a field has another name by now.
+                    return False
                 detail = f"Cannot read the run's input. Start a worker with the caller's code. {error}"
                 raise InvalidInput(detail, code=UNREADABLE) from None
             return True
@@ -437,7 +525,9 @@ class _Input:
         earlier = [steps[each] for each in list_completed(steps, step)]
         if not self._job.validation:
             earlier = [each for each in earlier if INPUT in each.get("arguments", {}).values()]
-        return bool(self._validation.by) or "undoes" in step or any(map(_proves_input_valid, earlier))
+        is_approved = self._is_adapted and any(each["run"] == WorkflowTool.APPROVAL for each in earlier)
+        has_acted = "undoes" in step or any(map(_proves_input_valid, earlier))
+        return bool(self._validation.by) or is_approved or has_acted
 
     def _is_refusal(self, error: Exception) -> bool:
         """Return False if the error may only mean that the input's class has other fields by now."""
@@ -449,9 +539,7 @@ class _Input:
         if isinstance(self._outcome, Exception):
             if self._is_accepted():
                 with suppress(ValueError):
-                    return self.type.restore_accepted(
-                        self._values, is_validated=bool(self._validation.values)
-                    )
+                    return self.type.restore_accepted(self._values, is_validated=self._is_validated)
             self._refuse(self._outcome)
         return self._outcome
 
@@ -459,13 +547,17 @@ class _Input:
     def _values(self) -> dict[str, Any]:
         return self._validation.values or self._job.input
 
+    @property
+    def _is_validated(self) -> bool:
+        """Whether `_values` are final, so that no validator may change them."""
+        is_final = self._is_adapted and self._job.validation is not None and self._is_accepted()
+        return bool(self._validation.values) or is_final
+
     def get_field(self, name: str) -> Any:
         if isinstance(self._outcome, Exception):
             key = self.type.get_key(name)
             with suppress(ValueError, KeyError):
-                return self.type.restore_field(
-                    name, self._values[key], is_validated=bool(self._validation.values)
-                )
+                return self.type.restore_field(name, self._values[key], is_validated=self._is_validated)
         return getattr(self.get_whole(), name)
 
     def get_element(self, name: str, index: int) -> object:

@@ -218,7 +218,8 @@ class InlineApi:
                 run = self._runs.get_run(run_id)
                 request = RerunRequest(
                     from_step=body.get("from_step"),
-                    failed=body.get("failed", False),
+                    failed=body.get("failed")
+                    or body.get("current_release", False),  # A test has one release.
                     pivots=body.get("pivots", ()),
                     is_confirmed=body.get("confirmed", False),
                 )

@@ -37,5 +37,6 @@ async def register_application(flow: Flow, module: str, folder: Path) -> Any:
     worker = f"{module}-{program.revision}"
     async with harness.pool.acquire() as conn, conn.transaction():
         await register_kinds(conn, program.kinds, worker)
-        await Registrar(worker, program.application, program.revision, program.modules, workflows).renew(conn)
+        names = (worker, program.application, program.revision)
+        await Registrar(*names, program.modules, workflows, program.types).renew(conn)
     return program

@@ -36,14 +36,19 @@ APP = {
 
 @asynccontextmanager
 async def queue_worker(
-    settings: Settings, *, queues: Sequence[str] = (), reload: bool = False, **changes: object
+    settings: Settings,
+    *,
+    queues: Sequence[str] = (),
+    reload: bool = False,
+    release: str = "",
+    **changes: object,
 ) -> AsyncIterator[None]:
     """Run a queue worker in this process."""
     stop = asyncio.Event()
     values = {"work_slots": 2, "drain_timeout_s": 0.0} | APP | changes
     settings = settings.model_copy(update=values)
     running = asyncio.create_task(
-        run_queue_worker(settings, stop, python=sys.executable, queues=queues, reload=reload)
+        run_queue_worker(settings, stop, python=sys.executable, queues=queues, release=release, reload=reload)
     )
     try:
         yield

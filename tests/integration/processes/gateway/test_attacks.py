@@ -259,6 +259,7 @@ class TestTasks:
         async with asyncio.timeout(WAIT_S):
             while True:
                 await host.heartbeat(token)
+                await asyncio.sleep(0.05)  # A fast machine would reach the gateway's rate limit first.
 
     async def test_forged_result_neither_completes_jobs_nor_blocks_run(self, running: WorkerHarness) -> None:
         """The forged result has no payload, so the workflow could not decode it unsanitized."""

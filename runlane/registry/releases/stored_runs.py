@@ -1,0 +1,177 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Loads the code of releases and the data of runs, as `step_fit` needs them."""
+
+import json
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import lru_cache
+from typing import Any, Final
+from uuid import UUID
+
+from runlane.db import query
+from runlane.db.connection import Connection, Record
+from runlane.db.lookups import AS_LOOKUP
+from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
+from runlane.registry.lifecycle.guards import COMPLETED, PENDING, is_rerun
+from runlane.registry.lifecycle.states import StepStatus
+from runlane.registry.releases.step_fit import Code, Document, RunData, StoredResult, get_task_name
+from runlane.work.task_versions import TaskVersion, parse_task_version
+from runlane_sdk._engine.step_graph import WorkflowTool
+from runlane_sdk._transport.protocol import TaskTypes
+
+_RELEASES: Final = """
+SELECT name, created_at, workflows::text,
+  ARRAY(SELECT ARRAY[t.name, t.types::text] FROM release_tasks t WHERE t.release = r.name) AS tasks
+FROM releases r WHERE name = ANY ($1::text[])
+"""
+_TYPES_BY_SIGNATURE: Final = """
+SELECT n.name, n.signature, (
+  SELECT types::text FROM release_tasks t WHERE t.name = n.name AND t.types ->> 'signature' = n.signature
+  LIMIT 1)
+FROM unnest($1::text[], $2::text[]) AS n (name, signature)
+"""
+
+_RUNS: Final = f"""
+SELECT h.id, h.definition, h.release, coalesce(h.validation -> 'values', h.input) AS input, h.added_defaults,
+  h.closed_at IS NULL AND h.chain_id IS NOT NULL AND h.parent_id IS NULL AND h.chain_cancel_request IS NULL
+    AND h.definition ? 'repeat' AS is_looping,
+  h.parent_id, (SELECT step_id FROM jobs WHERE id = h.parent_job_id) AS parent_step,
+  CASE WHEN h.closed_at IS NULL THEN ARRAY(
+    SELECT step_id FROM run_steps WHERE run_id = h.id AND closed_at IS NULL ORDER BY position)
+  ELSE h.owed_undos END AS remaining,
+  ARRAY(
+    SELECT step_id FROM run_steps s WHERE run_id = h.id AND tool_id = '{WorkflowTool.CHILD}'
+      AND status = '{StepStatus.RUNNING}' AND admitted_at IS NOT NULL AND NOT EXISTS (
+        SELECT FROM jobs WHERE run_id = h.id AND step_id = s.step_id AND completed_at IS NULL
+          AND status = {PENDING} {AS_LOOKUP})) AS started,
+  (SELECT jsonb_agg(jsonb_build_array(step_id, {without_snapshot_sql("value")})) FROM sent_values
+   WHERE $3 AND chain_id = h.chain_id AND run_id IS NULL) AS unread
+FROM unnest($2::uuid[]) AS k (id),
+  LATERAL (SELECT * FROM job_histories WHERE workspace_id = $1 AND id = k.id {AS_LOOKUP}) h
+"""
+
+_WITH_RESULTS: Final = f"'{WorkflowTool.TASK}', '{WorkflowTool.CHILD}', '{WorkflowTool.RECEIVE}'"
+
+# A job of 0.3.0 has no release. Only the types of its run's release can have written its result.
+_RESULTS: Final = f"""
+SELECT s.run_id, s.step_id, s.closed_at IS NOT NULL AS has_ended, j.subject_id, j.result AS value,
+  j.status = {COMPLETED} AS is_completed, coalesce(j.release, executed.release) AS release, executed.task,
+  s.copied_from IS NOT NULL AS is_copied
+FROM unnest($run_ids::uuid[]) AS k (id)
+CROSS JOIN LATERAL (
+  SELECT *, CASE WHEN copied_from IS NULL THEN run_id ELSE copied_from END AS executed_in FROM run_steps
+  WHERE workspace_id = $workspace_id AND run_id = k.id AND tool_id IN ({_WITH_RESULTS})
+    AND (opened_at IS NOT NULL OR closed_at IS NOT NULL OR received IS NOT NULL)
+    AND (for_each IS NULL OR $whole::text[] IS NULL OR step_id = ANY ($whole || $single::text[]))
+  {AS_LOOKUP}) s
+CROSS JOIN LATERAL (
+  SELECT CASE WHEN s.for_each IS NOT NULL AND s.step_id = ANY ($single) THEN $subject_id::uuid END AS id) own
+LEFT JOIN LATERAL (
+  SELECT h.release, e.task FROM job_histories h JOIN run_steps e ON e.run_id = h.id
+  WHERE h.id = s.executed_in AND e.step_id = s.step_id {AS_LOOKUP}) executed ON true
+LEFT JOIN LATERAL (
+  SELECT * FROM jobs j WHERE run_id = s.executed_in AND step_id = s.step_id
+    AND subject_id BETWEEN coalesce(own.id, $first::uuid) AND coalesce(own.id, $last::uuid)
+    AND completed_at IS NOT NULL AND NOT {is_rerun("j")} {AS_LOOKUP}) j ON true
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class FanOuts:
+    """The fan-outs whose results one job takes. Loading the others for each job would take quadratic time."""
+
+    whole: Collection[str]
+    single: Collection[str]
+    """Those of which it takes only the result for its own subject."""
+    subject_id: UUID
+
+
+@lru_cache(maxsize=64)
+def _parse_workflows(text: str) -> dict[str, Document]:
+    return {name: each["spec"]["definition"] for name, each in json.loads(text).items()}
+
+
+class CodeLoader:
+    """Reads the code of releases, each of them once."""
+
+    def __init__(self, conn: Connection) -> None:
+        self._conn = conn
+        self.releases: dict[str | None, Code] = {}
+
+    async def load(self, name: str | None) -> Code:
+        """Return a release's code, which is empty if there is no such release."""
+        await self.load_all([name])
+        return self.releases[name]
+
+    async def load_all(self, names: Iterable[str | None]) -> None:
+        missing = set(names) - self.releases.keys()
+        self.releases |= dict.fromkeys(missing, Code())
+        wanted = list(filter(None, missing))
+        for name, created_at, text, rows in await self._conn.fetch(_RELEASES, wanted) if wanted else ():
+            tasks = {task: parse_task_version(types, name, created_at) for task, types in rows}
+            code = Code(_parse_workflows(text), tasks)
+            self.releases[name] = await self._complete(code, name, created_at)
+
+    async def _complete(self, code: Code, release: str, created_at: datetime) -> Code:
+        """Add the functions that no worker of the release has described, from any release that has them."""
+        steps = (step for each in code.workflows.values() for step in each["jobs"].values())
+        signatures = {get_task_name(step): step["signature"] for step in steps if "signature" in step}
+        if not (names := [name for name in signatures if name not in code.tasks]):
+            return code
+        tasks = dict(code.tasks)
+        rows = await self._conn.fetch(_TYPES_BY_SIGNATURE, names, [signatures[name] for name in names])
+        for name, signature, types in rows:
+            unknown = TaskVersion(TaskTypes(signature=signature), release, created_at)
+            tasks[name] = parse_task_version(types, release, created_at) if types else unknown
+        return replace(code, tasks=tasks)
+
+    async def load_runs(
+        self, workspace_id: UUID, run_ids: Sequence[UUID], fan_outs: FanOuts | None = None
+    ) -> dict[UUID, RunData]:
+        """Return runs with their ancestors, and load the releases that they refer to."""
+        rows = await self._conn.fetch(_RUNS, workspace_id, run_ids, fan_outs is None)
+        results = await self._load_results(workspace_id, run_ids, fan_outs)
+        writers = (each.release for steps in results.values() for jobs in steps.values() for each in jobs)
+        await self.load_all([*(row["release"] for row in rows), *writers])
+        parents: Mapping[UUID, RunData] = {}
+        if parent_ids := list({row["parent_id"] for row in rows if row["parent_step"]}):
+            parents = await self.load_runs(workspace_id, parent_ids, FanOuts((), (), UUID(int=0)))
+        return {row["id"]: _build_run(row, results.get(row["id"], {}), parents) for row in rows}
+
+    async def _load_results(
+        self, workspace_id: UUID, run_ids: Sequence[UUID], fan_outs: FanOuts | None
+    ) -> dict[UUID, dict[str, list[StoredResult]]]:
+        rows = await query.fetch_records(
+            self._conn,
+            _RESULTS,
+            workspace_id=workspace_id,
+            run_ids=run_ids,
+            whole=list(fan_outs.whole) if fan_outs else None,
+            single=[each for each in fan_outs.single if each not in fan_outs.whole] if fan_outs else [],
+            subject_id=fan_outs.subject_id if fan_outs else None,
+            first=UUID(int=0),
+            last=UUID(int=2**128 - 1),
+        )
+        found: dict[UUID, dict[str, list[StoredResult]]] = {}
+        for row in rows:
+            if row["subject_id"] or row["has_ended"]:
+                results = found.setdefault(row["run_id"], {}).setdefault(row["step_id"], [])
+                results += [query.to_row(row, StoredResult)] if row["subject_id"] else []
+        return found
+
+
+def _build_run(row: Record, results: Mapping[str, Any], parents: Mapping[UUID, RunData]) -> RunData:
+    parent = parents.get(row["parent_id"])
+    return RunData(
+        row["definition"],
+        row["release"],
+        row["input"],
+        row["remaining"],
+        results,
+        added_defaults=row["added_defaults"] or {},
+        started=row["started"],
+        is_looping=row["is_looping"],
+        unread=row["unread"] or (),
+        parent=(parent, row["parent_step"]) if parent and row["parent_step"] else None,
+    )

@@ -1,0 +1,413 @@
+"""Decides whether a value that one version of a type has written can be read with another version.
+
+Types are given as the JSON Schemas that pydantic generates, and values as JSON values. This module does no
+I/O. Its messages name fields and types, but never a value, which may be secret.
+
+Source: `docs/adr/0065-run-a-step-if-its-data-fits.md`.
+"""
+
+import operator
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from decimal import Decimal
+from functools import cached_property, lru_cache
+from typing import Any, Final
+
+from runlane_sdk._values.annotations import digest_models, digest_part
+from runlane_sdk._values.json_schemas import FORMATS, compile_pattern
+
+_JSON_TYPES: Final[dict[type, str]] = {
+    type(None): "null",
+    bool: "boolean",
+    int: "integer",
+    float: "number",
+    str: "string",
+    list: "array",
+    dict: "object",
+}
+_TYPE_NAMES: Final = {
+    "null": "None",
+    "boolean": "bool",
+    "integer": "int",
+    "number": "float",
+    "string": "str",
+    "array": "list",
+    "object": "dict",
+    "binary": "bytes",
+    "base64url": "bytes",
+    "date-time": "datetime",
+    "duration": "timedelta",
+    "email": "str",
+    "uuid": "UUID",
+}
+"""By a schema's `format` or `type`, the Python type that a reader gets."""
+_BOUNDS: Final[dict[str, Callable[[Any, Any], bool]]] = {
+    **dict.fromkeys(("minimum", "minLength", "minItems", "minProperties"), operator.ge),
+    **dict.fromkeys(("maximum", "maxLength", "maxItems", "maxProperties"), operator.le),
+    "exclusiveMinimum": operator.gt,
+    "exclusiveMaximum": operator.lt,
+}
+_CONSTRAINTS: Final = (*_BOUNDS, "multipleOf", "pattern", "format", "enum")
+_MAX_TRIALS: Final = 200_000
+"""Members of unions that may be tried in vain for one value. Nested unions could otherwise take for ever."""
+
+
+class Misfit(Exception):
+    """Stored data, or data that is yet to come, does not fit a version of the code."""
+
+    def __init__(self, path: str, problem: str) -> None:
+        super().__init__(f"`{path}` {problem}" if path else problem)
+        self.path = path
+        """The parameter or field, such as `input.lines[].price`. Empty if the problem concerns no field."""
+        self.problem = problem
+
+
+class DeclaredType:
+    """A type, which is a union of `shapes`. One without any shape accepts every value."""
+
+    def __init__(self, schema: object, root: "DeclaredType | None" = None) -> None:
+        self._schema: Mapping[str, Any] = schema if isinstance(schema, Mapping) else {}
+        self._root = root or self
+        self._references: dict[str, DeclaredType] = {}
+
+    def declare(self, schema: object) -> "DeclaredType":
+        """Return the type of a part of this type's schema."""
+        if not (isinstance(schema, Mapping) and "$ref" in schema):
+            return DeclaredType(schema, self._root)
+        root = self._root
+        name = str(schema["$ref"]).removeprefix("#/$defs/")
+        if name not in root._references:
+            root._references[name] = DeclaredType(root._models.get(name), root)
+        return root._references[name]
+
+    @property
+    def _models(self) -> Mapping[str, Any]:
+        models: Mapping[str, Any] = self._root._schema.get("$defs", {})
+        return models
+
+    @cached_property
+    def digest(self) -> str:
+        """Equal for types that have the same fields and constraints."""
+        target = self.declare(self._schema)._schema
+        return digest_part(target, self._root._model_digests)
+
+    @cached_property
+    def _model_digests(self) -> dict[str, str]:
+        return digest_models(self._schema)
+
+    @cached_property
+    def shapes(self) -> list["Shape"]:
+        members = list(self._list_members(set()))
+        is_open = any(each is None for each in members)
+        return [] if is_open else [each for each in members if each]
+
+    def _list_members(self, seen: set["DeclaredType"]) -> Iterator["Shape | None"]:
+        """Yield the members of nested unions. None stands for `Any`."""
+        if self in seen:
+            return
+        seen.add(self)
+        schema = self._schema
+        members = list(schema.get("anyOf") or schema.get("oneOf") or ())
+        if "$ref" in schema:
+            members = [schema]
+        elif not members:
+            yield Shape(schema, self) if schema.keys() & {"type", "enum", "const"} else None
+        while members:
+            member = members.pop(0)
+            # This is how pydantic declares a `Decimal`.
+            if member.get("type") == "number" and members and members[0].get("type") == "string":
+                yield Shape({**member, "format": "Decimal"}, self)
+                del members[0]
+            else:
+                yield from self.declare(member)._list_members(seen)
+
+    def __str__(self) -> str:
+        return " | ".join(dict.fromkeys(each.title for each in self.shapes)) or "Any"
+
+    @property
+    def is_optional(self) -> bool:
+        return not self.shapes or any(each.has_json_type(None) for each in self.shapes)
+
+    @property
+    def element(self) -> "DeclaredType | None":
+        """The type of its elements, or None if it is no list."""
+        if not self.shapes:
+            return self
+        return next((each.element for each in self.shapes if each.has_json_type([])), None)
+
+    @property
+    def model(self) -> "Shape":
+        """Its fields, which are none unless it is a model."""
+        return next((each for each in self.shapes if each.name == "model"), Shape({}, self))
+
+    def find_shape(self, value: object) -> "Shape | None":
+        """Return the member of the union that has written a value, or None if that is not known."""
+        if not self.shapes:
+            is_number = type(value) in (int, float)
+            return Shape({"type": _JSON_TYPES[type(value)]}, self) if is_number else None
+        matches = [each for each in self.shapes if each.has_json_type(value)]
+        if len(matches) > 1:
+            matches.sort(key=lambda each: each.json_type != _JSON_TYPES[type(value)])
+            matches.sort(key=lambda each: not each.accepts(value))
+        return matches[0] if matches else None
+
+    def accepts(self, value: object) -> bool:
+        """Return whether a value is valid, whichever type has written it."""
+        return not self.shapes or any(each.accepts(value) for each in self.shapes)
+
+
+ANY: Final = DeclaredType({})
+
+
+class Shape:
+    """One member of a union."""
+
+    def __init__(self, schema: Mapping[str, Any], owner: DeclaredType) -> None:
+        self._schema = {**schema, "enum": [schema["const"]]} if "const" in schema else schema
+        self._owner = owner
+        self.json_type: str | None = schema.get("type")
+        self.constraints = {name: self._schema[name] for name in _CONSTRAINTS if name in self._schema}
+        self.required: list[str] = schema.get("required", [])
+        self.ignores_extra = "properties" in schema and "additionalProperties" not in schema
+
+    @cached_property
+    def name(self) -> str:
+        """What a reader gets. Shapes with different names would convert a value."""
+        if "properties" in self._schema:
+            return "model"
+        if self._schema.get("uniqueItems"):
+            return "set"
+        if "prefixItems" in self._schema:
+            return "tuple"
+        name = str(self._schema.get("format") or self.json_type or "enum")
+        return _TYPE_NAMES.get(name, name)
+
+    @property
+    def title(self) -> str:
+        return str(self._schema.get("title", self.name)) if self.name == "model" else self.name
+
+    @cached_property
+    def fields(self) -> dict[str, DeclaredType]:
+        return {name: self._owner.declare(each) for name, each in self._schema.get("properties", {}).items()}
+
+    @cached_property
+    def defaults(self) -> dict[str, object]:
+        declared = self._schema.get("properties", {}).items()
+        return {name: each["default"] for name, each in declared if "default" in each}
+
+    @cached_property
+    def extra(self) -> DeclaredType | None:
+        """The type of a `dict`'s values, or of the undeclared fields that a model keeps."""
+        schema = self._schema.get("additionalProperties", "properties" not in self._schema)
+        return None if schema is False else self._owner.declare(schema)
+
+    @cached_property
+    def element(self) -> DeclaredType:
+        return self._owner.declare(self._schema.get("items"))
+
+    @cached_property
+    def positions(self) -> list[DeclaredType]:
+        """The types of a tuple's members."""
+        return [self._owner.declare(each) for each in self._schema.get("prefixItems", ())]
+
+    def get_member(self, index: int) -> DeclaredType:
+        return self.positions[index] if index < len(self.positions) else self.element
+
+    def has_json_type(self, value: object) -> bool:
+        actual = _JSON_TYPES[type(value)]
+        if self.json_type == "number":
+            return actual in ("number", "integer") or (actual, self.name) == ("string", "Decimal")
+        return self.json_type in (None, actual)
+
+    def accepts(self, value: object) -> bool:
+        try:
+            Reader().read_shape(value, None, self, "")
+        except Misfit:
+            return False
+        return True
+
+    def find_violation(self, value: Any, passed: Mapping[str, object]) -> str | None:
+        """Return a constraint that a value breaks, other than those that it has `passed`."""
+        for name, limit in self.constraints.items():
+            if passed.get(name) != limit and not self._satisfies(value, name, limit):
+                return f"{name}: {limit!s:.200}"
+        return None
+
+    def _satisfies(self, value: Any, name: str, limit: Any) -> bool:
+        if name == "enum":
+            return value in limit
+        if name in ("pattern", "format") and self.name != "Decimal":
+            parser = compile_pattern(limit) if name == "pattern" else FORMATS.get(limit)
+            return not (parser and isinstance(value, str)) or parser.isinstance_python(value)
+        with suppress(ArithmeticError):
+            size = Decimal(str(value) if self.json_type in ("number", "integer") else len(value))
+            if name == "multipleOf":
+                return not size % Decimal(str(limit))
+            return name not in _BOUNDS or _BOUNDS[name](size, Decimal(str(limit)))
+        return False
+
+
+@dataclass(slots=True)
+class Reader:
+    """Reads stored values with other types than those that have written them."""
+
+    added: dict[str, object] = field(default_factory=dict)
+    """By path, the defaults that readers get for fields which the values lack."""
+    _trials: int = 0
+
+    def read(self, value: Any, written: DeclaredType | None, wanted: DeclaredType, path: str) -> Any:
+        """Return a value without the fields that `wanted` may drop, or raise `Misfit`.
+
+        If the type that has `written` it is not known, the value only has to be valid.
+        """
+        if not wanted.shapes or (written and written.digest == wanted.digest):
+            return value
+        old = written.find_shape(value) if written else None
+        shapes = [each for each in wanted.shapes if each.has_json_type(value)]
+        shapes = _list_successors(old, shapes) if old else shapes
+        if not shapes:
+            stored = old.title if old else _TYPE_NAMES[_JSON_TYPES[type(value)]]
+            raise Misfit(path, f"was stored as {stored}, but is now {wanted}.")
+        if len(shapes) == 1 or self._trials >= _MAX_TRIALS:
+            return self.read_shape(value, old, shapes[0], path)
+        before = dict(self.added)
+        misfits = []
+        for shape in shapes:
+            try:
+                return self.read_shape(value, old, shape, path)
+            except Misfit as misfit:
+                misfits.append(misfit)
+            self.added = dict(before)
+            self._trials += 1
+        raise misfits[0]
+
+    def read_shape(self, value: Any, old: Shape | None, new: Shape, path: str) -> Any:
+        if not new.has_json_type(value):
+            raise Misfit(path, f"is no {new.title}.")
+        if violation := new.find_violation(value, old.constraints if old else {}):
+            raise Misfit(path, f"has a value that is no longer allowed ({violation}).")
+        if isinstance(value, dict):
+            return self._read_object(value, old, new, path)
+        if isinstance(value, list):
+            return [
+                self.read(each, old.get_member(index) if old else None, new.get_member(index), f"{path}[]")
+                for index, each in enumerate(value)
+            ]
+        return value
+
+    def _read_object(self, value: dict[str, Any], old: Shape | None, new: Shape, path: str) -> dict[str, Any]:
+        declared = old.fields if old else {}
+        defaults = old.defaults if old else {}
+        kept = {}
+        for name, each in (defaults | value).items():
+            written = declared.get(name) or (old.extra if old else None)
+            if wanted := new.fields.get(name) or new.extra:
+                inner = join_path(path, name) if new.name == "model" else f"{path}[]"
+                kept[name] = self.read(each, written, wanted, inner)
+            elif old and not written:
+                continue  # Its writer did not have that field either.
+            elif not (new.ignores_extra or (name in defaults and defaults[name] == each)):
+                raise Misfit(join_path(path, name), "has a value, but the field no longer exists.")
+        removed = [name for name in declared if name not in new.fields]
+        for name in new.fields:
+            if name in kept or (old and name in old.required):  # A serializer can leave a field out.
+                continue
+            if name in new.required:
+                raise Misfit(join_path(path, name), NO_VALUE)
+            for former in removed:
+                if (defaults | value).get(former) != new.defaults.get(name):
+                    raise build_rename_misfit(join_path(path, former), name)
+            self.added[join_path(path, name)] = new.defaults.get(name)
+        return kept
+
+
+NO_VALUE: Final = "has no stored value, and no default that is the same for every attempt."
+
+
+def build_rename_misfit(path: str, added: str) -> Misfit:
+    return Misfit(path, f"is gone and `{added}` is new, so it may have been renamed.")
+
+
+def join_path(path: str, name: str) -> str:
+    return f"{path}.{name}" if path else name
+
+
+def _list_successors(old: Shape, shapes: list[Shape]) -> list[Shape]:
+    """Return the shapes that stand for the same Python type. A model that kept its name stays that model."""
+    same = [each for each in shapes if each.name == old.name or "enum" in (each.name, old.name)]
+    return [each for each in same if each.title == old.title] or same
+
+
+def check_covers(wanted: DeclaredType, written: DeclaredType, path: str) -> None:
+    """Raise `Misfit` unless `wanted` can read every value that `written` allows."""
+    _Comparison().check(wanted, written, path)
+
+
+@lru_cache(maxsize=1024)
+def covers(wanted: DeclaredType, written: DeclaredType) -> bool:
+    try:
+        check_covers(wanted, written, "")
+    except Misfit:
+        return False
+    return True
+
+
+class _Comparison:
+    def __init__(self) -> None:
+        self._outcomes: dict[tuple[DeclaredType, DeclaredType], Misfit | None] = {}
+
+    def check(self, wanted: DeclaredType, written: DeclaredType, path: str) -> None:
+        pair = (wanted, written)
+        if pair not in self._outcomes and wanted.shapes and wanted.digest != written.digest:
+            self._outcomes[pair] = None  # A recursive model meets itself again.
+            try:
+                self._check_union(wanted, written, path)
+            except Misfit as misfit:
+                self._outcomes[pair] = misfit
+        if outcome := self._outcomes.get(pair):
+            raise outcome
+
+    def _check_union(self, wanted: DeclaredType, written: DeclaredType, path: str) -> None:
+        if not written.shapes:
+            raise Misfit(path, f"can be anything, but is read as {wanted}.")
+        for old in written.shapes:
+            if not (shapes := _list_successors(old, wanted.shapes)):
+                raise Misfit(path, f"can be {old.title}, but is read as {wanted}.")
+            for shape in shapes[1:]:
+                with suppress(Misfit):
+                    self._check_shape(shape, old, path)
+                    break
+            else:
+                self._check_shape(shapes[0], old, path)
+
+    def _check_shape(self, new: Shape, old: Shape, path: str) -> None:
+        if "enum" in old.constraints:
+            if not all(map(new.accepts, old.constraints["enum"])):
+                raise Misfit(path, "can have a value that its reader does not allow.")
+            return
+        for name, limit in new.constraints.items():
+            own = old.constraints.get(name)
+            if own != limit and not (own is not None and name in _BOUNDS and _BOUNDS[name](own, limit)):
+                raise Misfit(path, f"can have a value that its reader refuses ({name}: {limit!s:.200}).")
+        if old.json_type == "array":
+            for index in range(len(old.positions) or 1):
+                self.check(new.get_member(index), old.get_member(index), f"{path}[]")
+        elif old.json_type == "object":
+            self._check_fields(new, old, path)
+
+    def _check_fields(self, new: Shape, old: Shape, path: str) -> None:
+        lacking = [name for name in new.fields if name not in old.fields]
+        for name, written in old.fields.items():
+            if wanted := new.fields.get(name):
+                self.check(wanted, written, join_path(path, name))
+            elif lacking:
+                raise build_rename_misfit(join_path(path, name), lacking[0])
+            elif not (new.extra or new.ignores_extra):
+                raise Misfit(join_path(path, name), "can have a value, but its reader has no such field.")
+        if missing := [name for name in lacking if name in new.required]:
+            raise Misfit(join_path(path, missing[0]), "is required, but its writer has no such field.")
+        if old.extra and new.extra:
+            self.check(new.extra, old.extra, f"{path}[]")
+        elif old.extra and not new.ignores_extra:
+            raise Misfit(path, "can have extra fields, but its reader has none.")
