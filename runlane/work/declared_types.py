@@ -93,6 +93,20 @@ class DeclaredType:
         return digest_part(target, self._root._model_digests)
 
     @cached_property
+    def nested_defaults(self) -> list[dict[str, object]]:
+        """The defaults of all models in it, which the digest leaves out."""
+        return list(self._list_defaults(set()))
+
+    def _list_defaults(self, seen: set["DeclaredType"]) -> Iterator[dict[str, object]]:
+        seen.add(self)
+        for shape in self.shapes:
+            yield shape.defaults
+            fields = (shape.fields[name] for name in sorted(shape.fields))
+            for each in (*fields, *shape.positions, shape.element, shape.extra):
+                if each and each not in seen:
+                    yield from each._list_defaults(seen)
+
+    @cached_property
     def _model_digests(self) -> dict[str, str]:
         return digest_models(self._schema)
 
@@ -261,7 +275,10 @@ class Reader:
 
         If the type that has `written` it is not known, the value only has to be valid.
         """
-        if not wanted.shapes or (written and written.digest == wanted.digest):
+        if not wanted.shapes:
+            return value
+        # A value can leave a field out. It then means the writer's default, and not the reader's.
+        if written and (written.digest, written.nested_defaults) == (wanted.digest, wanted.nested_defaults):
             return value
         old = written.find_shape(value) if written else None
         shapes = [each for each in wanted.shapes if each.has_json_type(value)]

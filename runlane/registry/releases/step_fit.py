@@ -20,6 +20,7 @@ from runlane.work.declared_types import (
     DeclaredType,
     Misfit,
     Reader,
+    build_rename_misfit,
     check_covers,
     covers,
 )
@@ -225,6 +226,10 @@ class RunFit:
         known = (each for each in versions if each and each.types.parameters)
         return next((each for each in known if each.types.signature == step["signature"]), None)
 
+    def _find_undone_task(self, step_id: str) -> TaskVersion | None:
+        undone_id = self._steps[step_id].get("undoes")
+        return self._find_own_task(undone_id) if "signature" in self._steps.get(undone_id, {}) else None
+
     def _find_own_result_type(self, step_id: str) -> DeclaredType | None:
         if "signature" not in self._steps[step_id]:
             return self._own.find_result_type(self._steps[step_id])
@@ -249,9 +254,11 @@ class RunFit:
         adaptation = self._bind(step_id, task, own, reader)
         wanted = task.parameters.fields
         declared = own.parameters.fields if own else {}
-        for name, value in self._steps[step_id].get("config", {}).items():
-            if name in wanted:
-                adaptation.config[name] = reader.read(value, declared.get(name), wanted[name], name)
+        undone = self._find_undone_task(step_id)
+        for name, value in adaptation.config.items():
+            if name in wanted and name not in reader.added:
+                written = declared.get(name) or (undone.parameters.fields.get(name) if undone else None)
+                adaptation.config[name] = reader.read(value, written, wanted[name], name)
         for name, origin in adaptation.arguments.items():
             source = self._describe(origin, step_id, job)
             changed = _read_source(source, declared.get(name), wanted.get(name, ANY), reader)
@@ -267,7 +274,8 @@ class RunFit:
         )
         passed = [*adaptation.arguments, *adaptation.config]
         new_step = self._find_new_step(step_id) or {}
-        defaulted = {}
+        shared = self._steps[step["undoes"]].get("config", {}) if self._find_undone_task(step_id) else {}
+        defaulted = []
         for name in task.parameters.fields:
             is_required = name in task.parameters.required
             if name in passed or (own and name in own.parameters.fields and not is_required):
@@ -279,15 +287,21 @@ class RunFit:
                 passed.append(name)
             elif key and key in self._new_input.model.defaults:
                 adaptation.arguments[name] = origin
-                adaptation.values[origin] = defaulted[name] = self._new_input.model.defaults[key]
+                adaptation.values[origin] = reader.added[f"input.{key}"] = self._get_new_default(key)
+                defaulted.append(name)
             elif key:
                 raise Misfit(f"input.{key}", NO_VALUE)
             elif origin in self._steps:
                 raise Misfit(name, f"takes the result of step {origin!r}, which this run does not wait for.")
+            elif name in shared:  # A compensation gets what its step was given.
+                adaptation.config[name] = shared[name]
+                passed.append(name)
             elif name in new_step.get("config", {}):
-                adaptation.config[name] = defaulted[name] = new_step["config"][name]
+                adaptation.config[name] = reader.added[name] = new_step["config"][name]
+                defaulted.append(name)
             elif not is_required:
-                defaulted[name] = task.parameters.defaults.get(name)
+                reader.added[name] = task.parameters.defaults.get(name)
+                defaulted.append(name)
         for name in match_parameters(
             passed, defaulted, own, task, lambda name: self._is_dispensable(step_id, name, own)
         ):
@@ -296,8 +310,16 @@ class RunFit:
         is_fan_out = "for_each" in step and "undoes" not in step
         if is_fan_out and new_step and "for_each" not in new_step:
             raise Misfit("", "The step runs for each element of a list, but its function now runs once.")
-        reader.added |= defaulted
         return adaptation
+
+    def _get_new_default(self, key: str) -> object:
+        """Return the default of a field that the run's input lacks, unless it may be a renamed field."""
+        wanted = self._new_input.model
+        given = self._run.input
+        for former in self._own_input.model.fields:
+            if former not in wanted.fields and (given is None or given.get(former) != wanted.defaults[key]):
+                raise build_rename_misfit(f"input.{former}", key)
+        return wanted.defaults[key]
 
     def _find_new_step(self, step_id: str) -> Document | None:
         """Return the entry in the code's workflow that has the same function, or else the same name."""
@@ -333,9 +355,14 @@ class RunFit:
         """Return whether an argument is a default, or data that the code knows and does not use here."""
         step = self._steps[step_id]
         if name in step.get("config", {}):
-            return own is not None and (name, step["config"][name]) in own.parameters.defaults.items()
+            tasks = (own, self._find_undone_task(step_id))  # A compensation shares its step's options.
+            return any(
+                (name, step["config"][name]) in each.parameters.defaults.items() for each in tasks if each
+            )
         origin = step["arguments"][name]
         source = self._describe(origin, step_id, None)
+        if origin == INPUT:
+            source = replace(source, new=self._code.find_input_type(self._name))
         if source.new is None:
             key = get_input_key(origin)
             defaults = self._own_input.model.defaults

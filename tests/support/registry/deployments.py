@@ -101,6 +101,9 @@ class Shop:
 
     async def check(self, source: str) -> list[tuple[str | None, str | None]]:
         """Return the step and the field of all that this code could not continue."""
+        return sorted((each["step_id"], each["field"]) for each in await self.list_stranded(source))
+
+    async def list_stranded(self, source: str) -> list[dict[str, Any]]:
         folder = self.write("candidate", source)
         for cached in folder.glob("__pycache__/*"):
             cached.unlink()
@@ -112,7 +115,7 @@ class Shop:
             workflows=[each.model_dump(mode="json") for each in program.workflows],
             tasks={name: each.model_dump() for name, each in program.types.items()},
         )
-        return sorted((each["step_id"], each["field"]) for each in found["stranded"])
+        return list(found["stranded"])
 
     async def roll_back(self, to: str) -> list[tuple[str | None, str | None]]:
         done = await self.runs.post("releases/rollback", application="shop", to=to)
