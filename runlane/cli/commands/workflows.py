@@ -37,6 +37,8 @@ app = typer.Typer(no_args_is_help=True, help="List, inspect and save workflows, 
 
 PATH: Final = "/v1/definitions"
 RECENT_ROWS: Final = 5
+CHECK_TIMEOUT_S: Final = 600
+"""For requests that judge every open run, which can take longer than the client's usual 30 s."""
 COLUMNS: Final = (
     Column("NAME", "name"), Column("VERSION", "version"), Column("TRIGGERS", "triggers"),
     Column("WAITING EVENTS", "waiting_events"), Column("RUNS IN 7 DAYS", "runs"), Column("OPEN", "open"),
@@ -204,7 +206,8 @@ def list_releases(
 ) -> None:
     """List the deployed versions (releases) of your code, with their workers and unfinished runs."""
     with open_client() as client:
-        releases = get_field(client.get("/v1/releases", {"all": is_complete}), "items", list[Json])
+        page = client.request("GET", "/v1/releases", params={"all": is_complete}, timeout=CHECK_TIMEOUT_S)
+        releases = get_field(page, "items", list[Json])
         held = get_field(client.get("/v1/held-events"), "items", list[Json])
     print_items(releases, RELEASE_COLUMNS, as_json=as_json)
     for each in releases:
@@ -254,7 +257,9 @@ def check(
         "tasks": {name: each.model_dump(mode="json") for name, each in program.types.items()},
     }
     with open_client() as client:
-        found: dict[str, Any] = client.post("/v1/releases/check", code)
+        found: dict[str, Any] = client.request(
+            "POST", "/v1/releases/check", json=code, timeout=CHECK_TIMEOUT_S
+        )
     if as_json:
         print_json(found)
     else:
@@ -306,8 +311,9 @@ def roll_back(
 ) -> None:
     """Roll back an application, so that new runs, triggers and schedules use another release."""
     path = "/v1/platform/releases/rollback" if is_platform else "/v1/releases/rollback"
+    body = {"application": application, "to": to, "reason": reason}
     with open_client() as client:
-        result = client.post(path, {"application": application, "to": to, "reason": reason})
+        result = client.request("POST", path, json=body, timeout=CHECK_TIMEOUT_S)
     message = f"New runs use {result['release']}. Make sure that it has workers, because work waits for them."
     print_result(result, message, as_json=as_json)
     if not as_json:
