@@ -227,7 +227,7 @@ class RunFit:
         return next((each for each in known if each.types.signature == step["signature"]), None)
 
     def _find_undone_task(self, step_id: str) -> TaskVersion | None:
-        undone_id = self._steps[step_id].get("undoes")
+        undone_id = self._steps[step_id].get("undoes", "")
         return self._find_own_task(undone_id) if "signature" in self._steps.get(undone_id, {}) else None
 
     def _find_own_result_type(self, step_id: str) -> DeclaredType | None:

@@ -198,7 +198,7 @@ class _Case:
         self._compare_calls(run)
         values, _ = run.model.results.get("renew", (None, None))
         assert bool(next_id) == bool(values)
-        if next_id:
+        if next_id and values:
             self._counts["looped into another release"] += run.model.own is not self._code
             run.id = next_id
             run.model = ModelRun(self._code, values)

@@ -116,7 +116,7 @@ class ModelRun:
 
     @property
     def next_step(self) -> str | None:
-        steps = STEPS
+        steps: tuple[str, ...] = STEPS
         if self.is_cancelled:
             steps = (UNDO,) if "quote" in self.results else ()
         return next((each for each in steps if each in self.own.functions and each not in self.results), None)
