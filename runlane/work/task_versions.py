@@ -34,6 +34,10 @@ class TaskVersion:
     def result(self) -> DeclaredType:
         return DeclaredType(self.types.result)
 
+    @cached_property
+    def input(self) -> DeclaredType:
+        return DeclaredType(self.types.input)
+
 
 @lru_cache(maxsize=4096)
 def parse_task_version(types: str, release: str, released_at: datetime) -> TaskVersion:

@@ -67,8 +67,13 @@ class Code:
     tasks: Mapping[str, TaskVersion] = field(default_factory=dict)
 
     def find_input_type(self, workflow: str) -> DeclaredType | None:
-        definition = self.workflows.get(workflow)
-        return declare(definition.get("input_schema")) if definition else None
+        if not (definition := self.workflows.get(workflow)):
+            return None
+        for step in definition["jobs"].values():
+            task = self.tasks.get(get_task_name(step) or "")
+            if task and task.types.input:
+                return task.input
+        return declare(definition.get("input_schema"))
 
     def find_result_type(self, step: Document | None, depth: int = 10) -> DeclaredType | None:
         """Return the type of the result of one of a step's jobs, or None if this code does not declare it."""
@@ -331,7 +336,9 @@ class RunFit:
 
     @cached_property
     def _own_input(self) -> DeclaredType:
-        return declare(self._run.definition.get("input_schema"))
+        schema = self._run.definition.get("input_schema")
+        is_declared = self._own.workflows.get(self._name, {}).get("input_schema") == schema
+        return (self._own.find_input_type(self._name) if is_declared else None) or declare(schema)
 
     @cached_property
     def _new_input(self) -> DeclaredType:
@@ -552,8 +559,9 @@ class RunFit:
                 )
 
     def _check_next_run(self) -> None:
-        if not (wanted := self._code.find_input_type(self._name)):
+        if not (definition := self._code.workflows.get(self._name)):
             raise Misfit("", f"The workflow {self._name} no longer exists, so its next run cannot start.")
+        wanted = declare(definition.get("input_schema"))  # The server starts it, and can call no factory.
         source = self._describe_step(self._run.definition["repeat"]["step"])
         for _, value, written in source.values:
             if value is not None:

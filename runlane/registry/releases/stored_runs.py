@@ -25,10 +25,11 @@ SELECT name, created_at, workflows::text,
   ARRAY(SELECT ARRAY[t.name, t.types::text] FROM release_tasks t WHERE t.release = r.name) AS tasks
 FROM releases r WHERE name = ANY ($1::text[])
 """
+# A signature says nothing about the input, which that release may declare differently.
 _TYPES_BY_SIGNATURE: Final = """
 SELECT n.name, n.signature, (
-  SELECT types::text FROM release_tasks t WHERE t.name = n.name AND t.types ->> 'signature' = n.signature
-  LIMIT 1)
+  SELECT (types - 'input')::text FROM release_tasks t
+  WHERE t.name = n.name AND t.types ->> 'signature' = n.signature LIMIT 1)
 FROM unnest($1::text[], $2::text[]) AS n (name, signature)
 """
 

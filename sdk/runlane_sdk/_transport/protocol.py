@@ -146,12 +146,14 @@ class WorkflowSpec(Payload):
 
 
 class TaskTypes(Payload):
-    """The declared types of a task or a step's function, as JSON Schemas. Both are empty if not known."""
+    """The declared types of a task or a step's function, as JSON Schemas. Each is empty if not known."""
 
     signature: str = ""
     parameters: dict[str, Any] = {}  # noqa: RUF012
     first_parameter: str = ""
     result: dict[str, Any] = {}  # noqa: RUF012
+    input: dict[str, Any] = {}  # noqa: RUF012
+    """The input of a step's workflow. Unlike the definition's schema, it has the defaults of factories."""
 
 
 class ReadyMessage(Payload):

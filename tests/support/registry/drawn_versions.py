@@ -53,6 +53,8 @@ class Type:
 class Field:
     type: Type
     default: Any = Default.NONE
+    has_factory: bool = False
+    """Whether a `lambda` makes its fixed default. Whoever starts a run then has to send the value."""
 
     @property
     def has_fixed_default(self) -> bool:
@@ -112,7 +114,7 @@ def draw_value(random: Random, version: Version, kind: Type) -> Any:
     if kind.element:
         return [draw_value(random, version, kind.element) for _ in range(random.randint(0, 2))]
     if model := version.models.get(kind.name):
-        return {
+        return {name: each.default for name, each in model.fields.items() if each.has_factory} | {
             name: draw_value(random, version, each.type)
             for name, each in model.fields.items()
             if not each.has_fixed_default or random.random() < 0.4
@@ -230,6 +232,9 @@ class _Editor:
     def add_optional_field(self) -> None:
         self._add(_draw_optional(self._random, _draw_type(self._random, self._model)))
 
+    def add_field_with_factory(self) -> None:
+        self._add(Field(Type("list", Type("str")), [self._random.choice(_MEMBERS)], has_factory=True))
+
     def add_required_field(self) -> None:
         self._add(Field(_draw_type(self._random, self._model)))
 
@@ -329,6 +334,7 @@ CHANGES: dict[str, tuple[int, Callable[[_Editor], None]]] = {
     edit.__name__: (weight, edit)
     for weight, edit in (
         (8, _Editor.add_optional_field),
+        (3, _Editor.add_field_with_factory),
         (1, _Editor.add_required_field),
         (1, _Editor.add_generated_field),
         (2, _Editor.remove_field),
@@ -407,6 +413,8 @@ class _Writer:
         text = f"{name}: {self._annotate(declared.type)}"
         if declared.default is Default.GENERATED:
             return f"{text} = Field(default_factory=uuid4)"
+        if declared.has_factory:
+            return f"{text} = Field(default_factory=lambda: {declared.default!r})"
         if (
             declared.default is not None
             and declared.has_fixed_default

@@ -97,3 +97,17 @@ async def test_compensation_that_takes_one_field_waits_if_its_step_got_another_d
     assert await deploy(engine, 3, ("#order", "tip: int = 5"), ("withdraw()", "withdraw(tip: int)")) == [
         "withdraw"
     ]
+
+
+async def test_fixed_default_of_a_factory_survives_a_deployment_and_a_rollback(engine: InlineEngine) -> None:
+    await deploy(engine, 1)
+    run_id = await engine.start("flow", {"line": {}})
+    tags = ("#order", "tags: list[str] = Field(default_factory=lambda: ['new'])")
+
+    assert await deploy(engine, 2, tags, ("fee: int", "tags: list[str], fee: int")) == []
+    assert await engine.settle(run_id, "quote")
+    assert engine.list_calls(run_id)[-1][2]["tags"] == ["new"]
+
+    await engine.start("flow", {"line": {}, "tags": ["new"]})
+    tagged = await engine.start("flow", {"line": {}, "tags": ["urgent"]})
+    assert await engine.roll_back(1) == {(tagged, "quote")}
