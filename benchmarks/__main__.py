@@ -18,6 +18,7 @@ from benchmarks import (
     lists,
     merges,
     publishing,
+    release_check,
     scaling,
     slow_lane,
     task_step,
@@ -104,6 +105,10 @@ async def _waiting_runs(session: Session) -> list[Bound]:
     return await waiting_runs.measure(session.platform, session.pool, session.options.runs)
 
 
+async def _release_check(session: Session) -> list[Bound]:
+    return await release_check.measure(session.platform, session.pool)
+
+
 PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "growth": _growth,
     "idle": _idle,
@@ -116,6 +121,7 @@ PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "linked-runs": _linked_runs,
     "unchanged": _unchanged,
     "waiting-runs": _waiting_runs,
+    "release-check": _release_check,
 }
 
 
@@ -124,6 +130,8 @@ async def _measure(
 ) -> None:
     """Run the selected parts, and add their results to `bounds` and `details` as they arrive."""
     settings = task_step.SETTINGS if {"large", "task-step", "linked-runs"} & set(options.only) else {}
+    if "release-check" in options.only:
+        settings = release_check.SETTINGS
     async with (
         open_installation(settings) as platform,
         await open_pool(platform.settings.database_system_url, size=4, name="bench") as pool,
