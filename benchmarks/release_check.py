@@ -12,7 +12,7 @@ from typing import Final
 
 from benchmarks.installation import announce
 from benchmarks.report import Bound
-from benchmarks.waiting import wait_until
+from benchmarks.waiting import TIMEOUT_S, wait_until
 from runlane.cli.platform import PROCESSES, Platform
 from runlane.db.connection import Pool
 from runlane.registry.definitions.service import find_definition
@@ -90,7 +90,9 @@ async def _fill(platform: Platform, pool: Pool) -> None:
     for table, run_id, changes in _TABLES:
         columns = await pool.fetchval(_COLUMNS, table)
         await pool.execute(
-            _COPY.format(table=table, columns=columns, run_id=run_id, changes=changes), *copies
+            _COPY.format(table=table, columns=columns, run_id=run_id, changes=changes),
+            *copies,
+            timeout=TIMEOUT_S,
         )
     announce(f"{RUNS:,} runs are open")
 
