@@ -333,13 +333,18 @@ class Reader:
             if name in new.required:
                 raise Misfit(join_path(path, name), NO_VALUE)
             for former in removed:
-                if (defaults | value).get(former) != new.defaults.get(name):
+                if not is_same_value((defaults | value).get(former), new.defaults.get(name)):
                     raise build_rename_misfit(join_path(path, former), name)
             self.added[join_path(path, name)] = new.defaults.get(name)
         return kept
 
 
 NO_VALUE: Final = "has no stored value, and no default that is the same for every attempt."
+
+
+def is_same_value(first: object, second: object) -> bool:
+    """Unlike `==`, this tells 0 from 0.0 and False."""
+    return type(first) is type(second) and first == second
 
 
 def build_rename_misfit(path: str, added: str) -> Misfit:

@@ -23,6 +23,7 @@ from runlane.work.declared_types import (
     build_rename_misfit,
     check_covers,
     covers,
+    is_same_value,
 )
 from runlane.work.task_versions import TaskVersion, match_parameters
 from runlane_sdk._engine.arguments import ELEMENT, INPUT, RESULT, get_input_key
@@ -322,7 +323,8 @@ class RunFit:
         wanted = self._new_input.model
         given = self._run.input
         for former in self._own_input.model.fields:
-            if former not in wanted.fields and (given is None or given.get(former) != wanted.defaults[key]):
+            is_kept = given is not None and is_same_value(given.get(former), wanted.defaults[key])
+            if former not in wanted.fields and not is_kept:
                 raise build_rename_misfit(f"input.{former}", key)
         return wanted.defaults[key]
 

@@ -111,3 +111,12 @@ async def test_fixed_default_of_a_factory_survives_a_deployment_and_a_rollback(e
     await engine.start("flow", {"line": {}, "tags": ["new"]})
     tagged = await engine.start("flow", {"line": {}, "tags": ["urgent"]})
     assert await engine.roll_back(1) == {(tagged, "quote")}
+
+
+async def test_field_that_is_renamed_and_retyped_waits_although_the_defaults_are_equal(
+    engine: InlineEngine,
+) -> None:
+    await deploy(engine, 1)
+    await engine.start("flow", {"line": {}})
+
+    assert await deploy(engine, 2, ("count: int = 1", "is_counted: bool = True")) == ["quote"]
