@@ -161,7 +161,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
             if run.status is RunStatus.FAILED or has_failed_task:
                 actions.append(f"{path}/rerun-failed")
     if await _can_move(context, run):
-        actions.append(f"{path}/move")
+        actions.append(f"{path}/rerun-current")
     blocks.append(steps if run.is_scan else None)  # What a scan has missed matters more.
     if run.input and not (run.is_scan or run.targets_total):
         actions.append(f"{path}/edit")
@@ -432,7 +432,7 @@ async def rerun_failed_steps(context: Context, run_id: UUID) -> Form:
     return await _build_rerun_form(context, run, text, Field("failed", kind="hidden", default="true"))
 
 
-@action("/runs/{run_id:uuid}/move", Permission.RUNS_WRITE, "Rerun on the current release", "minor")
+@action("/runs/{run_id:uuid}/rerun-current", Permission.RUNS_WRITE, "Rerun on the current release", "minor")
 async def rerun_on_current_release(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     text = (

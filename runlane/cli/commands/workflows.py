@@ -268,7 +268,7 @@ def _print_check(found: dict[str, Any], subject: str) -> None:
     if not found["total"]:
         print(f"{subject} can continue all {checked}.")
     else:
-        print(f"{subject} cannot execute {found['total']:,} steps or calls of the {checked}:\n")
+        print(f"{subject} cannot execute {found['total']:,} of the steps and calls in {checked}:\n")
         print_rows(
             [{**each, "id": each["run_id"] or each["work_item_id"]} for each in found["stranded"]],
             STRANDED_COLUMNS,

@@ -40,6 +40,8 @@ _READING_OPTIONS: Final = {
     WorkflowTool.CHILD: "input",
 }
 """By tool, the option that names a step whose result the server itself reads."""
+_CHILD_RELEASE: Final = "child"
+"""Stands for the release of a child that has yet to start. A real name has an `@`."""
 
 
 def declare(schema: object) -> DeclaredType:
@@ -245,6 +247,8 @@ class RunFit:
         own = self._find_own_task(step_id)
         if not task.types.parameters and self.has_other_types(step_id):
             raise Misfit("", "Runlane does not know the types of this version. Start one of its workers.")
+        if self._run.release is None and self.has_other_types(step_id):
+            raise Misfit("", "The step's `signature` pins it to other types than this version has.")
         reader = Reader()
         adaptation = self._bind(step_id, task, own, reader)
         wanted = task.parameters.fields
@@ -288,8 +292,9 @@ class RunFit:
                 adaptation.config[name] = defaulted[name] = new_step["config"][name]
             elif not is_required:
                 defaulted[name] = task.parameters.defaults.get(name)
+        written = own or self._own.tasks.get(get_task_name(step) or "")  # Its age is known, if not its types.
         for name in match_parameters(
-            passed, defaulted, own, task, lambda name: self._is_dispensable(step_id, name, own)
+            passed, defaulted, written, task, lambda name: self._is_dispensable(step_id, name, own)
         ):
             adaptation.arguments.pop(name, None)
             adaptation.config.pop(name, None)
@@ -516,9 +521,11 @@ class RunFit:
             values += [None] if source.is_open else []
         definition = owner.workflows[name]
         for value in values:
-            child = RunData(definition, None, value, list(definition["jobs"]), parent=(self._run, step_id))
+            child = RunData(
+                definition, _CHILD_RELEASE, value, list(definition["jobs"]), parent=(self._run, step_id)
+            )
             for child_step_id, misfit in RunFit(
-                child, self._code, {**self._releases, None: owner}
+                child, self._code, {**self._releases, _CHILD_RELEASE: owner}
             ).list_misfits():
                 raise Misfit(
                     misfit.path, f"{misfit.problem} This is in step {child_step_id!r} of the child {name}."

@@ -108,7 +108,8 @@ def _check_effects(
             or not _has_effect(step, past)
         ):
             continue
-        if key not in matched:
+        has_only_failed = key not in past.completed and not (step.is_pivot or key in had_undo)
+        if key not in matched and not has_only_failed:
             _refuse(f"Step '{key}' has had an effect, but the current release has no such step.")
         if key in had_undo - has_undo:
             _refuse(f"Step '{key}' has had an effect, but the current release has no compensation for it.")

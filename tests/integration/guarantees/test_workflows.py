@@ -58,6 +58,7 @@ async def test_python_workflow_reads_every_page_on_a_real_worker(
 async def test_worker_of_another_version_leaves_a_step_alone(deployed: Runs) -> None:
     definition = deepcopy(invoice_workflow.invoice.definition)
     definition["jobs"]["seats"]["signature"] = "of another version"
+    definition["jobs"]["seats"]["config"] = {"discount": 30}
 
     newer = Registrar(
         "new", "runlane", "2", [invoice_workflow.__name__], [WorkflowSpec(definition=definition)]
@@ -68,7 +69,7 @@ async def test_worker_of_another_version_leaves_a_step_alone(deployed: Runs) -> 
     await deployed.post("runs", definition="invoice")
 
     await deployed.harness.until(
-        "SELECT true FROM work_item_details d WHERE result IS NOT NULL OR d::text ~ 'needs another version'"
+        "SELECT true FROM work_item_details d WHERE result IS NOT NULL OR d::text ~ 'no such parameter'"
     )
     assert await deployed.harness.value("SELECT count(*) FROM work_items WHERE ended_at IS NOT NULL") == 0
 

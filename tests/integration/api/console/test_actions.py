@@ -223,7 +223,11 @@ NEED_CODES: Final = {
     "/members/{member_id:uuid}/reset-second-factor",
 }
 """Covered by `test_second_factors.py`."""
-NEED_RELEASES: Final = {"/workflows/rollback", "/workflows/{definition_id:uuid}/discard-events"}
+NEED_RELEASES: Final = {
+    "/runs/{run_id:uuid}/rerun-current",
+    "/workflows/rollback",
+    "/workflows/{definition_id:uuid}/discard-events",
+}
 """Covered by `test_releases.py`."""
 NEED_STEPS: Final = {
     "/workflows/{definition_id:uuid}/start",

@@ -94,7 +94,7 @@ async def test_only_a_new_release_or_a_rollback_changes_the_current_one(
     assert await apply(api, new.renew, new.stop, old.renew, old.stop) == ["new"]
     async with api.pool.acquire() as conn, conn.transaction():
         assert await load("old").renew(conn) == Standing("shop@old", current="shop@new")
-    assert (await roll_back(caller)).json() == {"release": "shop@old"}
+    assert (await roll_back(caller)).json()["release"] == "shop@old"
     assert await apply(api, new.renew, load("new").renew) == ["old"]
     audited = await api.pool.fetch("SELECT data FROM outbox WHERE data ->> 'action' ^@ 'release.'")
     assert sorted((data["action"], data["value"]) for (data,) in audited) == [

@@ -1,0 +1,84 @@
+"""The commands and the console pages for checking a deployment and for moving a run."""
+
+import sys
+from dataclasses import replace
+
+import pytest
+
+from tests.support.api_harness import assert_problem
+from tests.support.cli import Terminal
+from tests.support.console.client import links_of, signed_in, text_of
+from tests.support.registry.deployments import Shop, change
+
+pytestmark = pytest.mark.integration
+
+ORDER = """
+order = Workflow("order")
+review = order.approval("review")
+
+@order.step(needs=[review])
+def ship() -> None:
+    note("ship")
+"""
+RENAMED = change(ORDER, ("def ship", "def deliver"))
+
+
+async def test_check_needs_only_a_key_that_reads_and_fails_for_stranded_runs(
+    shop: Shop, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.serve("1", ORDER)
+    run_id = await shop.start(until_step="review")
+    command = ("workflow", "check", "--app", "shop", "--python", sys.executable, "--app-dir")
+    api = shop.runs.api
+
+    async with api.caller_in(shop.runs.caller.workspace_id, ["runs:read", "work_items:read"], "ci") as reader:
+        ci = replace(terminal, key=reader.key)
+        misnamed = await ci.run(*command, str(shop.write("2", ORDER)))
+        monkeypatch.setenv("RUNLANE_WORK_APP_NAME", "shop")
+        passed = await ci.run(*command, str(shop.write("2", ORDER)))
+        failed = await ci.run(*command, str(shop.write("3", RENAMED)))
+
+    assert "RUNLANE_WORK_APP_NAME=shop" in misnamed.err
+    assert (misnamed.code, passed.code, failed.code) == (5, 0, 10)
+    assert "1 open runs" in passed.out
+    assert run_id in failed.out
+    assert "order.ship does not exist" in failed.out
+    assert await shop.pool.fetchval("SELECT array_agg(name) FROM releases") == ["shop@1"]
+
+
+async def test_check_sees_only_its_workspace_and_refuses_a_broken_description(shop: Shop) -> None:
+    await shop.serve("1", ORDER)
+    await shop.start(until_step="review")
+    code = {"application": "shop", "modules": ["shop"], "workflows": [], "tasks": {}}
+    broken = {"tasks": {"order.ship": {"signature": "x", "parameters": {"anyOf": [1]}}}}
+
+    async with shop.runs.api.caller("theirs") as other:
+        theirs = (await other.http.post("/v1/releases/check", json=code)).json()
+    partial = await shop.runs.post("releases/check", **code | {"modules": ["billing"]})
+
+    assert (theirs["runs"], theirs["stranded"]) == (0, [])
+    assert (await shop.runs.post("releases/check", **code))["total"] == 1
+    assert (partial["total"], partial["unchecked"]) == (0, ["order"])
+    assert_problem(
+        await shop.runs.caller.http.post("/v1/releases/check", json=code | broken), 422, "release.code"
+    )
+
+
+async def test_console_moves_a_run_and_shows_an_attempt_of_another_release(
+    shop: Shop, terminal: Terminal
+) -> None:
+    await shop.serve("1", ORDER)
+    stays, moves = [await shop.start(until_step="review") for _ in range(2)]
+    await shop.serve("2", ORDER)
+    assert "shop@1 are no longer needed" in (await terminal.run("workflow", "releases")).err
+
+    async with signed_in(shop.runs.api, shop.runs.caller.workspace_id) as console:
+        (link,) = links_of(await console.open(f"/runs/{moves}"), "a[href*=rerun-current]")
+        moved = (await console.submit(link)).url.path.rpartition("/")[2]
+        assert not links_of(await console.open(f"/runs/{moved}"), "a[href*=rerun-current]")
+        for run_id in (stays, moved):
+            await shop.approve(run_id)
+            assert await shop.finish(run_id) == "completed"
+
+        assert "with release shop@2" in text_of(await console.open(f"/runs/{stays}/steps/ship"))
+        assert "with release" not in text_of(await console.open(f"/runs/{moved}/steps/ship"))
