@@ -8,14 +8,18 @@ Source: `docs/adr/0065-run-a-step-if-its-data-fits.md`.
 
 import operator
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from decimal import Decimal
 from functools import cached_property, lru_cache
 from typing import Any, Final
 
+import structlog
+
 from runlane_sdk._values.annotations import digest_models, digest_part
 from runlane_sdk._values.json_schemas import FORMATS, compile_pattern
+
+log = structlog.get_logger(__name__)
 
 _JSON_TYPES: Final[dict[type, str]] = {
     type(None): "null",
@@ -63,6 +67,16 @@ class Misfit(Exception):
         self.problem = problem
 
 
+@contextmanager
+def distrusting_schemas() -> Iterator[None]:
+    """Raise `Misfit` for a schema that makes no sense here, so that work waits instead of failing."""
+    try:
+        yield
+    except (TypeError, LookupError, AttributeError, ValueError, RecursionError) as error:
+        log.warning("types_not_compared", exc_info=True)
+        raise Misfit("", f"Runlane cannot compare the declared types ({type(error).__name__}).") from error
+
+
 class DeclaredType:
     """A type, which is a union of `shapes`. One without any shape accepts every value."""
 
@@ -82,6 +96,11 @@ class DeclaredType:
         return root._references[name]
 
     @property
+    def is_named(self) -> bool:
+        """Whether it is a whole schema or one of its definitions, so that its title is that of a class."""
+        return self is self._root or self in self._root._references.values()
+
+    @property
     def _models(self) -> Mapping[str, Any]:
         models: Mapping[str, Any] = self._root._schema.get("$defs", {})
         return models
@@ -90,7 +109,8 @@ class DeclaredType:
     def digest(self) -> str:
         """Equal for types that have the same fields and constraints."""
         target = self.declare(self._schema)._schema
-        return digest_part(target, self._root._model_digests)
+        is_enum = any(each.name == "Enum" for each in self.shapes)
+        return f"{digest_part(target, self._root._model_digests)}/{is_enum}"
 
     @cached_property
     def _model_digests(self) -> dict[str, str]:
@@ -176,16 +196,18 @@ class Shape:
         """What a reader gets. Shapes with different names would convert a value."""
         if "properties" in self._schema:
             return "model"
+        if {"enum", "title"} <= self._schema.keys() and self._owner.is_named:  # A `Literal` has no class.
+            return "Enum"
         if self._schema.get("uniqueItems"):
             return "set"
         if "prefixItems" in self._schema:
             return "tuple"
-        name = str(self._schema.get("format") or self.json_type or "enum")
+        name = str(self._schema.get("format") or self.json_type or "Literal")
         return _TYPE_NAMES.get(name, name)
 
     @property
     def title(self) -> str:
-        return str(self._schema.get("title", self.name)) if self.name == "model" else self.name
+        return str(self._schema.get("title", self.name)) if self.name in ("model", "Enum") else self.name
 
     @cached_property
     def fields(self) -> dict[str, DeclaredType]:
@@ -335,7 +357,7 @@ def join_path(path: str, name: str) -> str:
 
 def _list_successors(old: Shape, shapes: list[Shape]) -> list[Shape]:
     """Return the shapes that stand for the same Python type. A model that kept its name stays that model."""
-    same = [each for each in shapes if each.name == old.name or "enum" in (each.name, old.name)]
+    same = [each for each in shapes if each.name == old.name or "Literal" in (each.name, old.name)]
     return [each for each in same if each.title == old.title] or same
 
 

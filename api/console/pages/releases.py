@@ -17,9 +17,10 @@ from runlane.workspaces.api_keys import Permission
 def _describe_status(release: ReleaseSummary) -> object:
     if release.is_current:
         return Toned("Current", "good") if release.workers else Toned("Current, without a worker", "warn")
-    if release.is_needed is not None:
-        return Lines("Replaced", release.needed_for or "Its workers are no longer needed.")
-    return "Replaced, with open runs" if release.open_runs else "Replaced"
+    status = "Replaced, with open runs" if release.open_runs else "Replaced"
+    if release.is_needed is None:
+        return status
+    return Lines(status, release.needed_for or "Its workers are no longer needed.")
 
 
 def _list_actions(release: ReleaseSummary) -> list[str]:

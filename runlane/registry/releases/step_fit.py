@@ -22,6 +22,7 @@ from runlane.work.declared_types import (
     Reader,
     check_covers,
     covers,
+    distrusting_schemas,
 )
 from runlane.work.task_versions import TaskVersion, match_parameters
 from runlane_sdk._engine.arguments import ELEMENT, INPUT, RESULT, get_input_key
@@ -182,7 +183,8 @@ class RunFit:
                 yield step_id, misfit
         if self._run.is_looping:
             try:
-                self._check_next_run()
+                with distrusting_schemas():
+                    self._check_next_run()
             except Misfit as misfit:
                 yield self._run.definition["repeat"]["step"], misfit
 
@@ -190,19 +192,24 @@ class RunFit:
         """Return why the code cannot run one of the remaining steps, or None if it can."""
         if step_id not in self._misfits and step_id not in self._run.started:
             try:
-                if self._steps[step_id]["run"] == WorkflowTool.CHILD:
-                    self._check_future_child(step_id)
-                elif "signature" in self._steps[step_id]:
-                    self._check_arguments(step_id)
-                    self._check_readers(step_id)
+                with distrusting_schemas():
+                    self._check_step(step_id)
             except Misfit as misfit:
                 self._misfits[step_id] = misfit
         return self._misfits.setdefault(step_id, None)
 
+    def _check_step(self, step_id: str) -> None:
+        if self._steps[step_id]["run"] == WorkflowTool.CHILD:
+            self._check_future_child(step_id)
+        elif "signature" in self._steps[step_id]:
+            self._check_arguments(step_id)
+            self._check_readers(step_id)
+
     def adapt(self, step_id: str, job: JobRef) -> tuple[Adaptation, dict[str, object]]:
         """Return how the code runs one job, and the defaults that it adds. Raises `Misfit`."""
-        adapted = self._read_arguments(step_id, job)
-        self._check_readers(step_id)
+        with distrusting_schemas():
+            adapted = self._read_arguments(step_id, job)
+            self._check_readers(step_id)
         return adapted
 
     def has_other_types(self, step_id: str) -> bool:

@@ -2,6 +2,7 @@
 
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from enum import StrEnum
 from typing import Annotated, Any, Literal
 from uuid import UUID, uuid4
 
@@ -14,6 +15,7 @@ from runlane_sdk._transport.protocol import TaskTypes
 from runlane_sdk._values.annotations import build_declared_schema
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
+Size = StrEnum("Size", "a b")
 Positive = Annotated[int, Field(gt=0)]
 
 
@@ -47,6 +49,8 @@ FITTING: list[tuple[object, Any, Any]] = [
     ({"a": 1, "b": 2}, model(a=int, b=int), model("allow", a=int)),
     ("a", Literal["a", "b"], Literal["a", "b", "c"]),
     ("a", Literal["a", "b"], Literal["a"]),
+    ({"a": "a"}, model(a=Size), model(a=StrEnum("Width", "a b c"))),
+    ("a", Size, Size | None),
     (1, Positive, int),
     (1, int, Positive),
     (1, int, int | str | None),
@@ -68,6 +72,10 @@ MISFITS: list[tuple[object, Any, Any, str]] = [
     ([1, 1], list[int], set[int], "it"),
     ([1], list[int], list[str], "it[]"),
     ([1, "a"], tuple[int, str], tuple[int, date], "it[]"),
+    ("a", str, Size, "it"),
+    ("a", Size, str, "it"),
+    ({"a": "a"}, model(a=Literal["a", "b"]), model(a=Size), "it.a"),
+    ("b", Size, StrEnum("Size", "a c"), "it"),
     (None, int | None, int, "it"),
     (0, int, Positive, "it"),
     ("abc", str, Annotated[str, Field(max_length=2)], "it"),
@@ -78,7 +86,7 @@ MISFITS: list[tuple[object, Any, Any, str]] = [
     (
         {"a": 1},
         model(a=int),
-        model(a=int, b=(date, Field(default_factory=lambda: (NOW + timedelta(days=1)).date()))),
+        model(a=int, b=(date, Field(default_factory=lambda: date.max))),
         "it.b",
     ),
     ({"a": 1, "b": 2}, model(a=int, b=(int, 0)), model(a=int), "it.b"),

@@ -323,7 +323,8 @@ async def test_console_and_commands_show_releases_and_roll_back(
     assert "Held events: 1" in listed.err
     async with signed_in(api, caller.workspace_id) as console:
         page = await console.open("/workflows")
-        assert f"shop@old Replaced, with open runs {old.worker} 1" in text_of(page)
+        status = "Replaced, with open runs Its workers are no longer needed."  # No worker executes a wait.
+        assert f"shop@old {status} {old.worker} 1" in text_of(page)
         for verb, answer in (("discard", "Discarded 1 event."), ("rollback", "New runs use shop@old.")):
             (link,) = links_of(page, f"a[href*={verb}]")
             assert answer in text_of(await console.submit(link))

@@ -59,9 +59,10 @@ async def test_check_sees_only_its_workspace_and_refuses_a_broken_description(sh
     assert (theirs["runs"], theirs["stranded"]) == (0, [])
     assert (await shop.runs.post("releases/check", **code))["total"] == 1
     assert (partial["total"], partial["unchecked"]) == (0, ["order"])
-    assert_problem(
-        await shop.runs.caller.http.post("/v1/releases/check", json=code | broken), 422, "release.code"
-    )
+    undecided = await shop.runs.post("releases/check", **code | broken)
+    assert "cannot compare" in undecided["stranded"][0]["reason"]
+    nameless = code | {"workflows": [{"definition": {}}]}
+    assert_problem(await shop.runs.caller.http.post("/v1/releases/check", json=nameless), 422, "release.code")
 
 
 async def test_console_moves_a_run_and_shows_an_attempt_of_another_release(
