@@ -19,7 +19,6 @@ from runlane.db.tables.bus import (
 from runlane.db.tables.definitions import (
     connectors,
     definition_versions,
-    release_tasks,
     release_workers,
     releases,
     tools,
@@ -151,6 +150,7 @@ from runlane.db.tables.tenancy import (
     workspaces,
 )
 from runlane.db.tables.work import (
+    release_tasks,
     work_attempts,
     work_dead_letters,
     work_item_archive,

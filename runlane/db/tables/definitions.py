@@ -115,18 +115,6 @@ release_workers = table(
     sa.PrimaryKeyConstraint("worker"),
 )
 
-# A task or step function that a worker of a release has loaded.
-release_tasks = table(
-    "release_tasks",
-    required("release", sa.Text, sa.ForeignKey("releases.name", ondelete="CASCADE")),
-    required("name", sa.Text),
-    required("types", JSONB),  # The SDK's `TaskTypes`.
-    required("modules", ARRAY(sa.Text)),  # The `--app` modules that lead to it.
-    required("queues", ARRAY(sa.Text)),  # Those that the release has had workers for, or empty for all.
-    sa.PrimaryKeyConstraint("release", "name"),
-    index("release_tasks_name", "name"),
-)
-
 # A workflow that a queue worker of 0.2.0 had loaded. The upgrade empties it. It stays because 0.3.0 reads it.
 workflow_registrations = table(
     "workflow_registrations",

@@ -189,3 +189,15 @@ work_starts = table(
     sa.PrimaryKeyConstraint("workspace_id", "token", "limit_name"),
     index("work_starts_expiry", "limit_name, expires_at"),
 )
+
+# A task or step function that a worker of a release has loaded.
+release_tasks = table(
+    "release_tasks",
+    required("release", sa.Text, sa.ForeignKey("releases.name", ondelete="CASCADE")),
+    required("name", sa.Text),
+    required("types", JSONB),  # The SDK's `TaskTypes`.
+    required("modules", ARRAY(sa.Text)),  # The `--app` modules that lead to it.
+    required("queues", ARRAY(sa.Text)),  # Those that the release has had workers for, or empty for all.
+    sa.PrimaryKeyConstraint("release", "name"),
+    index("release_tasks_name", "name"),
+)

@@ -39,6 +39,10 @@ SELECT s.step_id, s.task, s.tool_id, t.toolset,
     SELECT unnest(i.refused_by)
     FROM jobs j JOIN work_items i ON i.workspace_id = $1 AND i.id = j.work_item_id
     WHERE s.task IS NOT NULL AND j.run_id = $2 AND j.step_id = s.step_id AND j.completed_at IS NULL
+    UNION  -- In a definition that a person has written, a `signature` pins the types.
+    SELECT k.worker FROM work_kinds k, job_histories h
+    WHERE h.id = $2 AND h.release IS NULL AND k.name = s.task AND k.live_until > statement_timestamp()
+      AND k.signature <> h.definition #>> ARRAY['jobs', s.step_id, 'signature']
   ) AS incompatible,
   ARRAY(
     SELECT k.worker FROM work_kinds k, LATERAL (

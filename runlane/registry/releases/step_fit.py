@@ -278,6 +278,8 @@ class RunFit:
         )
         passed = [*adaptation.arguments, *adaptation.config]
         new_step = self._find_new_step(step_id) or {}
+        undone = self._steps.get(step.get("undoes", ""), {})
+        used = undone.get("config", {}) if "signature" in undone else {}
         defaulted = {}
         for name in task.parameters.fields:
             is_required = name in task.parameters.required
@@ -285,7 +287,10 @@ class RunFit:
                 continue
             origin = new_step.get("arguments", {}).get(name, "")
             key = get_input_key(origin)
-            if origin and self._has_source(step_id, origin):
+            if name in used:  # A compensation gets what its step was given, whatever the default is now.
+                adaptation.config[name] = used[name]
+                passed.append(name)
+            elif origin and self._has_source(step_id, origin):
                 adaptation.arguments[name] = origin
                 passed.append(name)
             elif key and key in self._new_input.model.defaults:

@@ -367,19 +367,26 @@ def _restore_unchanged(writer: ValueType, stored: object, snapshot: str | None) 
 
     The run has acted on it, and a person may have approved it. So a new validator must not change it.
     """
-    with suppress(ValueError):  # A class or a field can have another name by now.
-        if snapshot:
-            return writer.restore_result(stored, snapshot, import_module)
+    if snapshot:
+        try:
+            return _require_fields(stored, writer.restore_result(stored, snapshot, import_module))
+        except ValueError:  # A class or a field can have another name by now.
+            if is_open(writer.annotation):  # Then only the snapshot knows the classes.
+                raise
     if writer.codec.has_validators:
         with suppress(ValueError, InvalidInput):
             value = writer.restore(stored)
             _require_kept(as_plain_json(stored), dump_plain(value, "result"))
             return value
         return restore_by_type(writer.annotation, stored, is_validated=True)
-    value = writer.restore(stored)
-    if snapshot:  # It may have been an instance of a subclass, with further fields.
+    return _require_fields(stored, writer.restore(stored)) if snapshot else writer.restore(stored)
+
+
+def _require_fields(stored: object, value: object) -> object:
+    """Return a restored value, unless a class that no annotation names has lost one of its fields."""
+    if has_models(value):
         with suppress(InvalidInput):  # It has no JSON to compare, for example because of a NaN.
-            _require_kept(as_plain_json(stored), dump_plain(value, "result"))
+            _require_kept(as_plain_json(stored), dump_plain(value, "result"), compares_values=False)
     return value
 
 
@@ -414,17 +421,17 @@ def _list_in_stored_order(elements: Any) -> list[Any]:
     return list(elements)
 
 
-def _require_kept(stored: object, kept: object) -> None:
+def _require_kept(stored: object, kept: object, *, compares_values: bool = True) -> None:
     """Raise `ValueError` unless the JSON values `kept` have all of `stored`. They may have more fields."""
     if isinstance(stored, dict) and isinstance(kept, dict):
         for key, each in stored.items():
             if key not in kept:
                 raise ValueError(f"The field {key!r} no longer exists.")
-            _require_kept(each, kept[key])
+            _require_kept(each, kept[key], compares_values=compares_values)
     elif isinstance(stored, list) and isinstance(kept, list):
         for pair in zip(stored, kept, strict=True):
-            _require_kept(*pair)
-    elif stored != kept:
+            _require_kept(*pair, compares_values=compares_values)
+    elif compares_values and stored != kept:
         raise ValueError("A validator would change the value.")
 
 

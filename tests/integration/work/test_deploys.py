@@ -75,7 +75,9 @@ async def test_rolling_deploy_and_rollback_under_load_fail_nothing(
     async def wait_for_refusals(workers: int) -> None:
         await until(
             lambda: pool.fetchval(
-                "SELECT count(DISTINCT w) = $1 FROM work_items, unnest(refused_by) w", workers
+                "SELECT count(DISTINCT w) = $1 FROM work_items, unnest(refused_by) w "
+                "WHERE w NOT IN (SELECT name FROM releases)",
+                workers,
             )
         )
 

@@ -87,7 +87,7 @@ class StepDefinition:
     arguments: Mapping[str, str] = field(default_factory=dict)
     """By parameter, the step whose result it gets, or another source in `runlane_sdk._engine.arguments`."""
     signature: str | None = None
-    """If set, only a worker whose task has this `Task.signature` runs it."""
+    """The `Task.signature` of its function. In a definition without a release, it pins those types."""
     unless: str | None = None
     """The step whose end calls off this wait, receive step or child."""
 

@@ -123,6 +123,47 @@ async def test_earlier_release_does_not_drop_what_a_later_one_has_written(shop: 
     assert [each[3] for each in shop.effects] == [{"total": 0}]
 
 
+async def test_compensation_gets_the_defaults_that_its_step_was_given(shop: Shop) -> None:
+    source = """
+order = Workflow("order")
+go = order.approval("go")
+
+@order.step(needs=[go])
+def charge(fee: int = 1) -> None: ...
+
+@order.undo(charge)
+def refund() -> None:
+    note(locals())
+
+review = order.approval("review", needs=[charge])
+"""
+    await shop.serve("1", source)
+    run_id = await shop.start(until_step="go")
+    second = change(source, ("= 1", "= 2, tip: int = 10"), ("refund()", "refund(fee: int, tip: int)"))
+    await shop.replace("2", second)
+    await shop.approve(run_id, "go")
+    await shop.runs.until_started(run_id, "review")
+
+    assert await shop.check(change(second, ("= 10", "= 20"))) == [("refund", "tip")]
+    await shop.runs.post(f"runs/{run_id}/cancel")
+
+    assert await shop.finish(run_id) == "cancelled"
+    assert shop.effects == [["2", {"fee": 1, "tip": 10}]]
+
+
+async def test_model_that_no_annotation_names_loses_no_field(shop: Shop) -> None:
+    untyped = change(
+        ORDER, (" -> Quote", ""), (": Quote", ""), ("#quote", "tax: int = 0"), ("total=", "tax=1, total=")
+    )
+    await shop.serve("1", untyped)
+    run_id = await shop.start(until_step="review", **ADA)
+
+    await shop.replace("2", change(untyped, ("tax: int = 0", "pass")))
+    await shop.approve(run_id)
+
+    assert "has in another version" in await shop.until_refused(run_id, "2")
+
+
 async def test_current_release_runs_all_that_it_can(shop: Shop) -> None:
     quick = """
 quick = Workflow("quick")
