@@ -2,6 +2,7 @@
 
 import sys
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -49,7 +50,7 @@ async def test_check_needs_only_a_key_that_reads_and_fails_for_stranded_runs(
 async def test_check_sees_only_its_workspace_and_refuses_a_broken_description(shop: Shop) -> None:
     await shop.serve("1", ORDER)
     await shop.start(until_step="review")
-    code = {"application": "shop", "modules": ["shop"], "workflows": [], "tasks": {}}
+    code: dict[str, Any] = {"application": "shop", "modules": ["shop"], "workflows": [], "tasks": {}}
     broken = {"tasks": {"order.ship": {"signature": "x", "parameters": {"anyOf": [1]}}}}
 
     async with shop.runs.api.caller("theirs") as other:

@@ -1,5 +1,6 @@
 """Open runs and waiting tasks go on with a new version of the code if their data fits it, and else wait."""
 
+from typing import Any
 from uuid import UUID
 
 import pytest
@@ -35,7 +36,7 @@ review = order.approval("review", needs=[quote])
 def charge(order: Order, quote: Quote, fee: int = 1) -> None:
     note("charge", order.model_dump(), quote.model_dump(), fee)
 """
-ADA = {"customer": "ada", "amount": 5}
+ADA: dict[str, Any] = {"customer": "ada", "amount": 5}
 
 
 async def test_optional_fields_reach_open_runs_and_their_compensations(shop: Shop) -> None:
