@@ -75,7 +75,7 @@ class Shop:
         """Start a worker, which deploys its version if that is new, and wait until it is ready."""
         folder = self._folder / version if source is None else self.write(version, source)
         before = await self.pool.fetchval(_IS_ONLINE, version)
-        settings = {
+        settings: dict[str, Any] = {
             "work_apps": "shop",
             "work_app_dir": folder,
             "work_app_name": "shop",

@@ -3,7 +3,8 @@
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import StrEnum
-from typing import Annotated, Any, Literal
+from types import GenericAlias
+from typing import Annotated, Any, ForwardRef, Literal
 from uuid import UUID, uuid4
 
 import pytest
@@ -32,7 +33,7 @@ def read(value: object, old: Any, new: Any) -> object:
 
 
 def tree(**fields: Any) -> Any:
-    return create_model("Node", children=(list["Node"], []), **fields)  # type: ignore[name-defined]  # noqa: F821
+    return model(title="Node", children=(GenericAlias(list, ForwardRef("Node")), []), **fields)
 
 
 class Settings(BaseModel):
