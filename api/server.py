@@ -11,6 +11,7 @@ from fastapi import FastAPI
 
 from api.app import create_app
 from api.resources import Resources
+from runlane.maintenance.heartbeats import beating
 from runlane.settings import Settings
 
 STOP_GRACE_S: Final = 5
@@ -39,19 +40,23 @@ def serve(settings: Settings) -> None:
         forwarded_allow_ips=settings.api_trusted_proxies,
         timeout_graceful_shutdown=STOP_GRACE_S,
     )
-    _Server(config, app).run()
+    _Server(config, app, settings.database_system_url).run()
 
 
 class _Server(uvicorn.Server):
     """A server that evaluates the health checks, and at shutdown closes open streams, which never end."""
 
-    def __init__(self, config: uvicorn.Config, app: FastAPI) -> None:
+    def __init__(self, config: uvicorn.Config, app: FastAPI, database_url: str) -> None:
         super().__init__(config)
+        self._database_url = database_url
         self._app = app
 
     async def main_loop(self) -> None:
         monitoring = asyncio.create_task(self._app.state.resources.health.run())
-        await super().main_loop()
+        stop = asyncio.Event()
+        async with beating(self._database_url, socket.gethostname(), "api", stop):
+            await super().main_loop()
+            stop.set()
         monitoring.cancel()
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:

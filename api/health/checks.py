@@ -253,6 +253,19 @@ async def _check_background_work(site: Installation) -> str:
     return "Nothing is parked."
 
 
+async def _check_hosts(site: Installation) -> str:
+    _fail_if_any(
+        [
+            f"The host {each.host} ({', '.join(each.roles)}) fell silent at "
+            f"{each.seen_at.astimezone(UTC):%Y-%m-%d %H:%M} UTC without stopping."
+            for each in site.snapshot.lost_hosts
+        ],
+        "Restart its processes, or repair its link to PostgreSQL. If it is gone for good, run "
+        "`runlane admin forget-host HOST`.",
+    )
+    return "None has fallen silent."
+
+
 async def _check_gateway(site: Installation) -> str:
     if not site.snapshot.has_gateway and site.snapshot.workers:
         raise Unhealthy("Scan workers have no gateway to Temporal. Start `runlane admin serve gateway`.")
@@ -432,6 +445,7 @@ QUEUE_CHECKS: Final[tuple[HealthCheck[Installation], ...]] = (
     ),
     HealthCheck("work queue", _check_work_queue, ("postgres",)),
     HealthCheck("background work", _check_background_work, ("postgres",)),
+    HealthCheck("hosts", _check_hosts, ("postgres",)),
     HealthCheck("database locks", _check_locks, ("postgres",)),
     HealthCheck("database clock", _check_clock, ("postgres",)),
     HealthCheck(WORKSPACES, _check_workspaces, ("postgres",)),

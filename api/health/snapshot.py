@@ -22,6 +22,7 @@ from runlane.db.tables import members, permission_groups
 from runlane.knowledge.feeds.service import FeedRow, list_feeds
 from runlane.maintenance import migrate, workflow_health
 from runlane.maintenance.db_health import probe_disk
+from runlane.maintenance.heartbeats import LostHost, list_lost_hosts
 from runlane.maintenance.recovery import omit_open_runs
 from runlane.registry.automation.schedules import ScheduleRow, list_all_schedules
 from runlane.registry.lifecycle.blocked_reasons import BlockCode, has_reason_sql
@@ -121,6 +122,7 @@ class Snapshot:
     workers: list[Record]
     bus: BusStatus
     parked: list[ParkedUnit]
+    lost_hosts: list[LostHost]
     unclaimed_kinds: list[UnclaimedKind]
     stuck_runs: list[ParkedUnit]
     schedules: list[ScheduleRow]
@@ -168,6 +170,7 @@ async def load_snapshot(conn: Connection) -> Snapshot:
         workers=await conn.fetch(_WORKERS),
         bus=await get_bus_status(conn),
         parked=[each for each in parked if each.loop != workflow_health.LOOP.name],
+        lost_hosts=await list_lost_hosts(conn),
         unclaimed_kinds=await find_unclaimed_kinds(conn, MAX_SILENCE),
         stuck_runs=await _select_stuck_runs(conn, parked),
         schedules=await list_all_schedules(conn),

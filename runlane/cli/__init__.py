@@ -124,6 +124,7 @@ _COMMANDS: Final[dict[str, typer.Typer | Callable[..., None]]] = {
     "admin init": processes.init,
     "admin migrate": processes.migrate,
     "admin restored": restore.restored,
+    "admin forget-host": processes.forget_host,
     "admin docs": local.docs,
     "admin workspace": keys.workspace_app,
     "admin member": members.app,

@@ -14,7 +14,7 @@ from sqlalchemy import delete, select, update
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.tables import job_histories, pauses, sessions, sign_in_links, work_items
+from runlane.db.tables import job_histories, pauses, process_heartbeats, sessions, sign_in_links, work_items
 from runlane.maintenance.recovery import restart_runs
 from runlane.registry.lifecycle.pending_reason import PauseLevel
 from runlane.registry.policies.pauses import NewPause, create_pause, end_pause
@@ -45,7 +45,7 @@ async def hold_work(conn: Connection) -> None:
     """
     for workspace in await list_workspaces(conn):
         await create_pause(conn, NewPause(workspace.id, is_restore=True), AuditContext(reason=PAUSE_REASON))
-    for table in (sessions, sign_in_links):
+    for table in (sessions, sign_in_links, process_heartbeats):
         await query.execute(conn, delete(table))
     workers = select(work_items.c.worker).where(work_items.c.lease_expires_at.is_not(None)).distinct()
     for worker in await query.fetch_values(conn, workers):

@@ -146,6 +146,11 @@ class WorkAttempt:
     usage: object
     log: str | None = described("The end of what the handler logged and printed.", default=None)
     release: str | None = described("The release of the worker's application.", default=None)
+    succeeded_late_at: datetime | None = described(
+        "When it reported a success after it had been given up. Its result, writes, events and follow-ups "
+        "were discarded.",
+        default=None,
+    )
 
 
 @read_model

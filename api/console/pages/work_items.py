@@ -203,6 +203,11 @@ def list_attempts(
 
 
 def _explain(attempt: WorkAttempt) -> str:
+    if attempt.succeeded_late_at:
+        return (
+            "It succeeded after it had been given up, so check what it has done. Its result, database "
+            "writes, events and follow-ups were discarded."
+        )
     if attempt.outcome is AttemptOutcome.EXPIRED:
         return "Its worker died or stopped responding."
     return summarize_error(attempt.error or "")

@@ -3,8 +3,10 @@
 import asyncio
 import os
 import signal
+import socket
 import threading
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -161,6 +163,15 @@ def migrate(
     else:
         asyncio.run(migrate_database(settings))
     print_result({"required_revision": head()}, "No migrations are pending.", as_json=as_json)
+
+
+def forget_host(host: Annotated[str, typer.Argument(help="The name that `runlane doctor` shows.")]) -> None:
+    """Clear the notice about a host that was lost and will not return."""
+    from runlane.cli.commands import keys
+    from runlane.maintenance import heartbeats
+
+    asyncio.run(keys.in_transaction(keys.load_settings(), partial(heartbeats.forget_host, host=host)))
+    note(f"The host {host} is no longer reported.")
 
 
 def init(
@@ -392,9 +403,19 @@ async def _until_stopped(
         try:
             await unless_stopped(check_servers(settings, required), stop)
             if await unless_stopped(_wait_for_schema(settings, stop), stop):
-                await process(settings, stop)
+                async with _announce(name, settings, stop):
+                    await process(settings, stop)
         except* StoppedDuringStartup:
             log.info("stopped_during_startup")
+
+
+def _announce(name: str, settings: "Settings", stop: asyncio.Event) -> AbstractAsyncContextManager[None]:
+    """Send the heartbeats of a process that uses the database. A scan worker reports to the gateway."""
+    if "database_system_url" not in REQUIRED_SETTINGS.get(name, ()):
+        return nullcontext()
+    from runlane.maintenance.heartbeats import beating
+
+    return beating(settings.database_system_url, socket.gethostname(), name, stop)
 
 
 async def _wait_for_schema(settings: "Settings", stop: asyncio.Event) -> bool:

@@ -40,6 +40,7 @@ from runlane.db.tables.fleet import (
     gateway_replicas,
     outages,
     parked_units,
+    process_heartbeats,
     worker_losses,
     worker_polls,
     workers,

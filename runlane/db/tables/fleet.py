@@ -101,6 +101,18 @@ outages = table(
     index("outages_open", "server", where="ended_at IS NULL"),
 )
 
+# A server process or queue worker that has not been told to stop.
+process_heartbeats = table(
+    "process_heartbeats",
+    required("id", sa.Uuid),
+    required("host", sa.Text),
+    required("role", sa.Text),  # Such as `api` or `queue`.
+    required("started_at", Timestamp, default="statement_timestamp()"),
+    required("steady_since", Timestamp, default="statement_timestamp()"),  # It has missed no heartbeat since.
+    required("seen_at", Timestamp, default="statement_timestamp()"),
+    sa.PrimaryKeyConstraint("id"),
+)
+
 # A unit of background work whose latest attempt raised an unexpected error.
 parked_units = table(
     "parked_units",

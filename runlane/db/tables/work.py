@@ -131,6 +131,7 @@ work_attempts = table(
     nullable("log", sa.Text),  # The end of the handler's output.
     nullable("snoozed_until", Timestamp),  # Set for a snooze, whose stored outcome is `released`.
     nullable("release", sa.Text),  # That of the worker.
+    nullable("succeeded_late_at", Timestamp),  # When it reported a success that no longer counted.
     sa.PrimaryKeyConstraint("workspace_id", "item_id", "attempt"),
     tenant_fk("item_id", "work_items", ondelete="CASCADE"),
 )

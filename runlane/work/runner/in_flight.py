@@ -1,6 +1,7 @@
 """The in-memory state of a claimed work item, and builders of its success and failure reports."""
 
 import json
+import math
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -53,12 +54,14 @@ class InFlightItem:
     is_prefetched: bool = False
     is_unrepeatable: bool = False  # The item may run at most once.
     payload: Mapping[str, object] | None = None  # As the worker's version of the task reads it.
+    leased_until: float = math.inf
+    """By `time.monotonic`, the earliest time at which its lease can have expired."""
     claimed_at: float = field(default_factory=time.monotonic)
     child: HandlerProcess | None = None  # The process that is running the item or will run it next.
     is_submitted: bool = False  # A process has received the item, so its handler may have been called.
     is_stopped: bool = False  # The item was cancelled, lost or timed out, and its handler was asked to stop.
     is_timed_out: bool = False
-    is_interrupted: bool = False  # The handler was asked to stop because the worker is shutting down.
+    is_interrupted: bool = False  # The handler was asked to stop, because the worker is stopping or cut off.
     progress: dict[str, object] | None = None  # The latest report, until it is written.
     result: AttemptReport | None = None  # Cleared once it is written.
     seconds: float = 0.0  # The handler's run time.

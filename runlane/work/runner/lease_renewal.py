@@ -1,6 +1,7 @@
 """Periodic renewal of all of a worker's leases, and detection of work items that it no longer owns."""
 
 import asyncio
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -115,6 +116,7 @@ class LeaseRenewer:
         """
         unwritten = {item: item.progress for item in items}
         renewals = [item.next_renewal(min_lease) for item in items]
+        asked_at = time.monotonic()  # The database starts the new lease no earlier.
         try:
             async with asyncio.timeout(self._timeout_s), self._pool.acquire() as conn, conn.transaction():
                 outcome = await parking.isolate_batch(
@@ -132,6 +134,8 @@ class LeaseRenewer:
                     item.progress = item.progress or progress
             raise
         parked = {renewal.ref for renewal, _ in outcome.errors}
+        for item in renewed:
+            item.leased_until = max(item.leased_until, asked_at + max(item.lease, min_lease).total_seconds())
         for item in items:
             item.saved_usage = saved.get(item, item.saved_usage)
             if item.claimed.id not in ids and item.claimed.ref not in lost:  # Its row may have been locked.

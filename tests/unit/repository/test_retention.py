@@ -68,6 +68,7 @@ KEPT_BECAUSE = {
     "The specification keeps runs, because findings refer to them.": "job_histories",
     "A thin run is still found by its key. Thinning removes its input from this text.": "run_search_texts",
     "A worker of a forgotten release would deploy it again.": "releases release_tasks",
+    "A stopping process deletes its row, and an operator that of a lost one.": "process_heartbeats",
     "A trigger deletes them when their step ends.": "step_hosts",
     "A migration has emptied it, and nothing writes to it.": "workflow_registrations",
     "They name the archived objects.": "audit_archives",

@@ -581,3 +581,26 @@ async def test_child_that_is_called_off_is_undone_and_its_parent_completes(flow:
     assert [item.kind for item in await flow.complete()] == ["steps.refund"]
     assert await _jobs(flow, "kids") == [("skipped", "called_off")] * 2
     assert await flow.state() == ("completed", [])
+
+
+async def test_items_say_whether_a_compensation_can_follow_them_also_in_a_child(flow: Flow) -> None:
+    await flow.save("inner", {"inside": echo()})
+    child = {"run": "child", "config": {"workflow": "inner"}}
+    await flow.start(
+        plain=echo(),
+        paid=echo(),
+        refund=echo() | {"undoes": "paid"},
+        kept=child,
+        taken=child,
+        back=echo() | {"undoes": "taken"},
+    )
+
+    items = await flow.claim()
+
+    steps = "SELECT coalesce(p.step_id, j.step_id) FROM jobs j JOIN job_histories h ON h.id = j.run_id "
+    steps += "LEFT JOIN jobs p ON p.id = h.parent_job_id WHERE j.work_item_id = $1"
+    marked = {
+        await flow.runs.api.pool.fetchval(steps, each.id): "is_compensable" in each.provenance
+        for each in items
+    }
+    assert marked == {"plain": False, "paid": True, "kept": False, "taken": True}
