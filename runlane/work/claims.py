@@ -249,7 +249,8 @@ async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[Claim
         request = await limits.lock_limited_kinds(conn, request)
     claimed: list[ClaimedItem] = []
     for claim_lane in sorted(request.capacity, key=lambda name: name == ClaimLane.GENERAL):
-        rows = await _recover_or_claim(conn, request, claim_lane, MAX_RECOVERED_PER_CLAIM)
+        max_recovered = MAX_RECOVERED_PER_CLAIM if request.may_recover else 0
+        rows = await _recover_or_claim(conn, request, claim_lane, max_recovered)
         if rows and rows[0]["status"] != WorkStatus.RUNNING:
             await outbox.insert(conn, [_recovery_event(row) for row in rows])
             await conn.execute(NOTIFY_WORKERS)

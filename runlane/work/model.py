@@ -86,6 +86,7 @@ class WorkClaimRequest:
     queues: Sequence[str] = tuple(ClaimLane)  # The queues that the worker serves.
     limits: Sequence[Mapping[str, Any]] = ()  # From `runlane.work.limits.build_rules`.
     only: Sequence[UUID] | None = None  # If set, no other item is claimed or recovered.
+    may_recover: bool = True  # Whether to requeue the items whose leases have expired.
 
 
 @dataclass(frozen=True, slots=True)

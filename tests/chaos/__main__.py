@@ -13,7 +13,16 @@ from pathlib import Path
 from typing import Final
 
 from runlane.telemetry.logs import configure
-from tests.chaos import bus_report, ledger, linked_runs, neighbours_run, recovery_run, replicas_run, work_run
+from tests.chaos import (
+    bus_report,
+    ledger,
+    linked_runs,
+    neighbours_run,
+    partition_run,
+    recovery_run,
+    replicas_run,
+    work_run,
+)
 from tests.chaos.bus_run import BusOutcome, BusPlan, open_bus_run
 from tests.chaos.containers import open_engine
 from tests.chaos.registry_run import Outcome, Plan, RegistryChaosRun
@@ -137,6 +146,12 @@ def _run_recovery(failures: Sequence[str]) -> bool:
         return asyncio.run(recovery_run.run_recovery(Path(folder), failures, partial(print, flush=True)))
 
 
+def _run_partitions() -> bool:
+    configure("console", "error")
+    with tempfile.TemporaryDirectory(prefix="runlane-partitions-", ignore_cleanup_errors=True) as folder:
+        return asyncio.run(partition_run.run_partitions(Path(folder), partial(print, flush=True)))
+
+
 def _run_neighbours() -> int:
     configure("console", "error")
     with tempfile.TemporaryDirectory(prefix="runlane-neighbours-", ignore_cleanup_errors=True) as folder:
@@ -182,6 +197,7 @@ def main() -> int:
     parser.add_argument(
         "--recovery", nargs="*", choices=recovery_run.FAILURES, help="run only the partial failures, or some"
     )
+    parser.add_argument("--partitions", action="store_true", help="only cut workers off from the database")
     parser.add_argument("--neighbours", action="store_true", help="run a hostile workspace beside another")
     parser.add_argument(
         "--replicas",
@@ -195,6 +211,8 @@ def main() -> int:
     os.environ.update({**WHEELS, **os.environ})
     if arguments.recovery is not None:
         return 0 if _run_recovery(arguments.recovery or recovery_run.FAILURES) else 1
+    if arguments.partitions:
+        return 0 if _run_partitions() else 1
     if arguments.neighbours:
         return _run_neighbours()
     if arguments.replicas:
@@ -213,7 +231,7 @@ def main() -> int:
     ]
     print(ledger.summarize(ledger_path))
     if not (arguments.bus or arguments.kills or arguments.temporal_cluster):
-        passed.append(_run_recovery(recovery_run.FAILURES))
+        passed += [_run_recovery(recovery_run.FAILURES), _run_partitions()]
     return 0 if all(passed) else 1
 
 

@@ -21,6 +21,7 @@ from runlane.work.leases import LIMIT_LOCK_WAIT, find_lost_claims, renew_leases
 from runlane.work.logs import record_logs
 from runlane.work.model import ClaimRef
 from runlane.work.runner.in_flight import InFlightItem
+from runlane.work.runner.outages import OutageWatch
 from runlane.work.usage import record_usage
 
 log = structlog.get_logger(__name__)
@@ -48,7 +49,9 @@ class LeaseRenewer:
         items: Collection[InFlightItem],
         on_lost: Callable[[InFlightItem], None],
         lease: timedelta,
+        outages: OutageWatch | None = None,
     ) -> None:
+        self._outages = outages or OutageWatch()
         self._pool = pool
         self._items = items
         self._on_lost = on_lost
@@ -84,7 +87,8 @@ class LeaseRenewer:
             return True
         try:
             async with self._lock:
-                lost = await self._renew(items)
+                with self._outages.observe():
+                    lost = await self._renew(items)
         except DRIVER_ERRORS as error:
             log.warning("lease_renewal_failed", items=len(items), error=type(error).__name__)
             return False
