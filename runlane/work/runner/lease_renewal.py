@@ -1,6 +1,7 @@
 """Periodic renewal of all of a worker's leases, and detection of work items that it no longer owns."""
 
 import asyncio
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -20,6 +21,7 @@ from runlane.work.leases import LIMIT_LOCK_WAIT, find_lost_claims, renew_leases
 from runlane.work.logs import record_logs
 from runlane.work.model import ClaimRef
 from runlane.work.runner.in_flight import InFlightItem
+from runlane.work.runner.outages import OutageWatch
 from runlane.work.usage import record_usage
 
 log = structlog.get_logger(__name__)
@@ -47,7 +49,9 @@ class LeaseRenewer:
         items: Collection[InFlightItem],
         on_lost: Callable[[InFlightItem], None],
         lease: timedelta,
+        outages: OutageWatch | None = None,
     ) -> None:
+        self._outages = outages or OutageWatch()
         self._pool = pool
         self._items = items
         self._on_lost = on_lost
@@ -83,7 +87,8 @@ class LeaseRenewer:
             return True
         try:
             async with self._lock:
-                lost = await self._renew(items)
+                with self._outages.observe():
+                    lost = await self._renew(items)
         except DRIVER_ERRORS as error:
             log.warning("lease_renewal_failed", items=len(items), error=type(error).__name__)
             return False
@@ -115,6 +120,7 @@ class LeaseRenewer:
         """
         unwritten = {item: item.progress for item in items}
         renewals = [item.next_renewal(min_lease) for item in items]
+        asked_at = time.monotonic()  # The database starts the new lease no earlier.
         try:
             async with asyncio.timeout(self._timeout_s), self._pool.acquire() as conn, conn.transaction():
                 outcome = await parking.isolate_batch(
@@ -132,6 +138,8 @@ class LeaseRenewer:
                     item.progress = item.progress or progress
             raise
         parked = {renewal.ref for renewal, _ in outcome.errors}
+        for item in renewed:
+            item.leased_until = max(item.leased_until, asked_at + max(item.lease, min_lease).total_seconds())
         for item in items:
             item.saved_usage = saved.get(item, item.saved_usage)
             if item.claimed.id not in ids and item.claimed.ref not in lost:  # Its row may have been locked.
