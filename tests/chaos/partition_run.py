@@ -205,6 +205,7 @@ async def run_partitions(folder: Path, report: Callable[[str], None]) -> bool:
         report("skip network partitions need root, and the programs `ip` and `nft`")
         return True
     async with open_installation(folder / "state", {}) as installation:
+        await installation.platform.stack.stop_process("work")  # No cut would reach it.
         scenario = _Scenario(installation, folder, report)
         async with scenario.start_worker("far", 0) as far:
             await scenario.cut_briefly(far)
