@@ -27,6 +27,7 @@ PAGE_START: Final = re.compile(
     rb"(?is)(?:\xef\xbb\xbf)?\s*+(?><\?xml[^>]*+>\s*+|<!--.*?-->\s*+){0,8}+"
     rb"<(?:!doctype html|html|head|body|title|meta|script|div|pre|h1|a|p)\b"
 )
+_HOST_COMPLAINT: Final = re.compile(rb"(?i)\b(?:local)?host\b")
 _LINE_BREAKS: Final = re.compile(r"[\t\r\n]")
 _HEADER_CHARSET: Final = re.compile(r"""charset\s*=[\s"']*([\w-]{1,40})""", re.IGNORECASE | re.ASCII)
 _MARKUP_CHARSET: Final = re.compile(
@@ -182,6 +183,17 @@ class WebResponse:
     def is_refusal(self) -> bool:
         """Whether the HTTP status is an error other than 401 (login required) and 404 or 410 (not found)."""
         return self.status >= 400 and self.status not in (401, 404, 410)
+
+    @property
+    def rejects_host(self) -> bool:
+        """Whether the server may have refused the name in the `Host` header, as against DNS rebinding."""
+        names_host = self.status in (403, 500) and _HOST_COMPLAINT.search(self.body, 0, _SNIFF_BYTES)
+        return self.status in (400, 421) or bool(names_host)
+
+    @property
+    def has_other_host(self) -> bool:
+        """Whether the request replaced the `Host` header, so that a redirect names that other host."""
+        return self.request is not None and "Host" in self.request.headers
 
     @cached_property
     def inconclusive(self) -> Inconclusive | None:

@@ -126,7 +126,7 @@ async def _confirm(site: Site, check: Check, url: Url, finding: str) -> bool:
     first = await site.get(url, as_browser, MAX_SCRIPT_BYTES, is_anonymous=needs_login)
     if first is None:
         return False
-    page = Page(first, "") if "Host" in rule.headers else await Page.follow(site.client, first)
+    page = Page(first, "") if first.has_other_host else await Page.follow(site.client, first)
     if find_match(rule, first):
         problem = "still matches for a browser, so the site may be blocking only the scanner"
     elif _shows_fix(site, check, page):
@@ -161,7 +161,7 @@ def _shows_fix(site: Site, check: Check, page: Page) -> bool:
 async def _is_ordinary(site: Site, check: Check, url: Url, page: Page) -> bool:
     """Return whether a response is one of the application's own, rather than a page put in its place."""
     rule, response = site.rules[check], page.response
-    if "Host" in rule.headers or any(each.has_page(page) for each in site.witnesses.values()):
+    if response.has_other_host or any(each.has_page(page) for each in site.witnesses.values()):
         return True
     if response.redirect or page.is_interstitial or find_match(rule, response):
         return False

@@ -35,7 +35,7 @@ from runlane.scanning.probes.web_detectors import (
     list_private_fields,
     shows_product,
 )
-from runlane.scanning.probes.web_witness import Witness, request_page
+from runlane.scanning.probes.web_witness import Witness, describe_page, request_page
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import Check, HttpRule, Proof, compile_pattern
 from runlane.scanning.tools.finding_identity import (
@@ -54,6 +54,7 @@ MAX_FAILURES: Final = 8
 NO_RESPONSE: Final = 444
 """The status that nginx logs for a request that it refuses by closing the connection."""
 PLAIN_GET: Final = HttpRule()
+_UNKNOWN_HOST: Final = "runlane.invalid"
 _GZIP_START: Final = b"\x1f\x8b"
 _TAG: Final = re.compile(rb"<[!A-Za-z]")
 _SERIOUS: Final = ("high", "critical")
@@ -194,7 +195,32 @@ class Site:
         self.failures = self.failures + 1 if response.status == 429 else 0
         if is_plain:
             self.remember(response)
+        if rule.fallback_host and response.rejects_host:
+            return await self._get_with_fallback_host(response, rule, max_body)
         return response
+
+    async def _get_with_fallback_host(
+        self, rejection: WebResponse, rule: HttpRule, max_body: int
+    ) -> WebResponse | None:
+        """Repeat a request whose name was rejected. Return `rejection` if another site would answer.
+
+        A proxy hands a request with another name to another of its sites. The answer belongs to this site
+        only if the server does not route by name, which it shows by rejecting an unknown name in the same way.
+        """
+
+        async def send(host: str) -> WebResponse | None:
+            renamed = replace(rule, headers={**rule.headers, "Host": host}, fallback_host=None)
+            return await self.get(rejection.url, renamed, max_body, is_anonymous=True)
+
+        response = await send(rule.fallback_host or "")
+        if response is None:
+            return None
+        if response.status == rejection.status:
+            return rejection
+        if (control := await send(_UNKNOWN_HOST)) is None:
+            return None
+        own = _describe_rejection(rejection, rejection.url.host)
+        return response if _describe_rejection(control, _UNKNOWN_HOST) == own else rejection
 
     async def require(self, url: Url, rule: HttpRule = PLAIN_GET) -> WebResponse:
         response = await self.get(url, rule)
@@ -255,6 +281,12 @@ class Site:
         for url, finding in self.files:
             is_listed = replace(url, path=url.path.rpartition("/")[0] + "/", query="") in self.listings
             await self.emit(finding | {"tags": [PER_FOLDER]} if is_listed else finding)
+
+
+def _describe_rejection(response: WebResponse, host: str) -> str:
+    """Describe an error page without the name that it may quote."""
+    body = re.sub(re.escape(host.encode()) + rb"(?::\d+)?", b"", response.body)
+    return describe_page(replace(response, body=body), response.url)
 
 
 async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -> None:
@@ -596,7 +628,7 @@ async def report(site: Site, check: Check, response: WebResponse, summary: str |
             fields["verdict"] = None
         await site.record(check, response.url, summary or evidence, prove_http(check, response), **fields)
         return True
-    if response.redirect and "Host" in rule.headers:
+    if response.redirect and response.has_other_host:
         response = site.index or response  # The redirect names the other host, so it cannot be followed.
     is_unsupported = response.status in (405, 501) and rule.method != "GET"
     # A refusal by an API or by the product itself is no ban, even if it applies to every path.

@@ -313,8 +313,8 @@ async def _check_application(site: Site, directory: str, witness: Witness, above
         is_likely = (
             check in shown or rule.applies_to != "root" or (site.root.port in check.ports and not above)
         )
-        if page is not None and page.status == 400:  # The server may only reject the host name.
-            is_likely = is_likely or "Host" in rule.headers or 400 in rule.status
+        if page is not None and page.rejects_host:
+            is_likely = is_likely or bool(rule.fallback_host) or "Host" in rule.headers or 400 in rule.status
         is_spared = is_locked or (is_ordinary and rule.product)
         is_wanted = is_likely or not is_spared or site.job.options.values.get("only")
         if is_wanted and await run_check(site, check, directory) and check in shown and check.lacks_login:

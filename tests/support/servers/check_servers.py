@@ -12,8 +12,9 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
 from typing import Any, cast
 
@@ -26,6 +27,7 @@ from runlane.scanning.probes import netcheck, portprobe, udpcheck, webcheck, web
 from runlane.scanning.probes.job import RunJob
 from tests.support.scanner.probe_servers import run_job
 from tests.support.scanner.reproduction import find_unproven
+from tests.support.servers.nginx import run_nginx
 
 SERVERS: dict[str, dict[str, Any]] = yaml.load(
     (Path(__file__).parents[2] / "integration/scanning/checks/servers.yaml").read_bytes(), yaml.CSafeLoader
@@ -36,6 +38,20 @@ SEARCH_PATH = os.pathsep.join(
 FOLDER = Path("/run")
 """Replaced by an empty file system, which also takes the servers' PID files and sockets."""
 START_TIMEOUT_S = 240
+PROXY_ADDRESS = "127.21.0.1"
+PROXIED_NAME = "app.corp.test"
+PROXY_SITES = """
+server {{ listen {listen} default_server; server_name www.corp.test; return 302 https://www.corp.test/; }}
+server {{
+  listen {listen}; server_name {name};
+  location / {{
+    proxy_pass {backend}; proxy_http_version 1.1; proxy_buffering off;
+    proxy_ssl_protocols TLSv1 TLSv1.1 TLSv1.2 TLSv1.3; proxy_ssl_ciphers DEFAULT:@SECLEVEL=0;
+  }}
+}}
+"""
+"""A reverse proxy whose default site is not the scanned one."""
+_PROXY_PORTS = count(31_100)
 
 
 async def scan(
@@ -44,11 +60,13 @@ async def scan(
     """Return the host's `ports` and `findings`, and the IDs of the conclusive checks as `covered`.
 
     `earlier` is the result for the weak host, whose findings the twin is to resolve. `unproven` describes the
-    weak host's findings whose reproduction commands do not show the weakness.
+    weak host's findings whose reproduction commands do not show the weakness. `proxied` has the findings and
+    the conclusive checks of the same web servers behind a reverse proxy.
     """
-    results: dict[str, Any] = {"ports": {}, "findings": [], "covered": [], "ruled_out": []}
+    direct: dict[str, Any] = {"ports": {}, "findings": [], "covered": [], "ruled_out": []}
+    proxied: dict[str, Any] = {"findings": [], "covered": [], "ruled_out": []}
 
-    async def check(probe: RunJob, **fields: Any) -> None:
+    async def check(probe: RunJob, results: dict[str, Any] = direct, **fields: Any) -> None:
         records, done = await run_job(
             probe, {**target, **fields}, default_logins=True, intrusive=intrusive, max_pages=10, timeout_s=300
         )
@@ -62,20 +80,36 @@ async def scan(
             async with asyncio.timeout(START_TIMEOUT_S):  # A Java debugger stops listening for each client.
                 while port not in list_listening():  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
-        results["ports"][port] = record
+        direct["ports"][port] = record
         await check(netcheck.run_job, port=port, tls=record["tls"], service=record.get("service"))
-        if record.get("service") == "http":
-            known = (
-                [f"{each['check']} {each['url']}" for each in earlier["findings"] if "url" in each]
-                if earlier
-                else []
-            )
-            await check(webcheck.run_job, port=port, tls=bool(record["tls"]), known_findings=known)
+        if record.get("service") != "http":
+            return
+        await check(webcheck.run_job, port=port, tls=bool(record["tls"]), known_findings=list_known(earlier))
+        backend = f"{'https' if record['tls'] else 'http'}://{host.address}:{port}"
+        with run_proxy(backend) as proxy_port:
+            site = {"host": PROXIED_NAME, "address": PROXY_ADDRESS, "port": proxy_port, "tls": False}
+            await check(webcheck.run_job, proxied, **site, known_findings=list_known(earlier, "proxied"))
 
     target = {"host": host.name, "address": host.address}
     await asyncio.gather(*map(check_port, ports), *([check(udpcheck.run_job)] if has_udp else []))
-    results["unproven"] = await find_unproven(results["findings"]) if host.is_weak else []
-    return results
+    direct["unproven"] = await find_unproven(direct["findings"]) if host.is_weak else []
+    return direct | {"proxied": proxied}
+
+
+def list_known(earlier: Any, part: str | None = None) -> list[str]:
+    findings = (earlier[part] if part else earlier)["findings"] if earlier else []
+    return [f"{each['check']} {each['url']}" for each in findings if "url" in each]
+
+
+@contextmanager
+def run_proxy(backend: str) -> Iterator[int]:
+    """Serve `backend` as `PROXIED_NAME` on a port that suggests no product, and yield that port."""
+    port = next(_PROXY_PORTS)
+    sites = PROXY_SITES.format(listen=f"{PROXY_ADDRESS}:{port}", name=PROXIED_NAME, backend=backend)
+    folder = FOLDER / f"proxy-{port}"
+    folder.mkdir()
+    with run_nginx(folder, sites):
+        yield port
 
 
 def list_listening() -> set[int]:

@@ -58,6 +58,8 @@ class HttpRule(_Section):
     """A case-insensitive pattern that recognizes the product in a page or its headers."""
     method: Literal["GET", "POST", "PROPFIND"] = "GET"
     headers: Mapping[str, str] = field(default_factory=dict)
+    fallback_host: str | None = None
+    """The `Host` header with which the request is repeated if the server rejects the site's own name."""
     body: str = ""
     status: Sequence[int] = (200,)
     format: Literal["json", "file"] | None = None
@@ -80,7 +82,7 @@ class HttpRule(_Section):
     @property
     def is_plain(self) -> bool:
         """Whether the request is an ordinary GET, whose response all checks can share."""
-        return self.method == "GET" and not (self.headers or self.body)
+        return self.method == "GET" and not (self.headers or self.body or self.fallback_host)
 
     def expand_paths(self, variables: Mapping[str, str]) -> list[str]:
         """Return the distinct `paths` with their variables replaced, except those that need another one."""

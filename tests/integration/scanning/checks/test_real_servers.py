@@ -95,6 +95,15 @@ def found(result: Any, *, above_low: bool = False) -> set[str]:
     return {each["check"] for each in result["findings"]} - omitted
 
 
+def assert_same_behind_proxy(expected: set[str], fixable: set[str], weak: Any, *twins: Any) -> None:
+    """Require the web checks among `expected` to work for one of a reverse proxy's named sites too."""
+    web = {check for check in expected if builtin_checks()[check].http}
+    assert web <= found(weak["proxied"])
+    for twin in twins:
+        assert not web & fixable & found(twin["proxied"])
+        assert web & fixable & set(twin["covered"]) <= set(twin["proxied"]["covered"])
+
+
 def list_tested_servers() -> dict[str, str]:
     groups = [
         (name, ids.split()) for servers in (*ESTATE.values(), UNIT_TESTED) for name, ids in servers.items()
@@ -137,6 +146,7 @@ def test_weak_server_fails_and_its_twin_passes(name: str) -> None:
         assert not fixable & found(twin)
         outcome = "ruled_out" if SERVERS[name].get("twin_refuses") else "covered"
         assert fixable <= set(twin[outcome]) or SERVERS[name].get("twin_blocks")
+    assert_same_behind_proxy(fixable | always, fixable, weak, *twins)
 
 
 @pytest.mark.slow
@@ -153,6 +163,7 @@ def test_weak_hosts_of_the_estate_fail_and_their_twins_pass() -> None:
         assert not weak["unproven"]
         assert expected <= set(twin["covered"]) - found(twin)
         assert not found(twin, above_low=True)
+        assert_same_behind_proxy(expected, expected, weak, twin)
         assert {*weak["technologies"], *twin["technologies"]} == WEB_PRODUCTS.get(label, set())
     [tomcat] = identify(Fingerprint(technologies=results["app"][0]["technologies"]), load_pack(), {})
     installed = subprocess.check_output(

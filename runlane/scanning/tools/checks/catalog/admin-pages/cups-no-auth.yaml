@@ -10,6 +10,5 @@ tested_with: CUPS
 http:
   paths: [/admin]
   product: (?-i:CUPS)
-  headers:
-    Host: localhost
+  fallback_host: localhost
   match: ['(?i)<title>Administration - CUPS']

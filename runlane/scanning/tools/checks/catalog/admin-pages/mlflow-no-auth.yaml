@@ -10,7 +10,6 @@ tested_with: MLflow
 http:
   paths: ['/api/2.0/mlflow/experiments/get?experiment_id=0']
   product: mlflow
-  headers:
-    Host: '{{address}}'
+  fallback_host: '{{address}}'
   format: json
   match: ['"artifact_location"']

@@ -12,7 +12,6 @@ tested_with: MiniDLNA
 http:
   paths: [/rootDesc.xml]
   product: dlna
-  headers:
-    Host: '{{address}}'
+  fallback_host: '{{address}}'
   format: file
   match: ['device:MediaServer']

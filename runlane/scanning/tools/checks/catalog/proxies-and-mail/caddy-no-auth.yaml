@@ -10,6 +10,5 @@ tested_with: Caddy
 http:
   paths: [/config/admin]
   product: caddy
-  headers:
-    Host: '{{address}}'
+  fallback_host: '{{address}}'
   match: ['^\{.*"listen":"']

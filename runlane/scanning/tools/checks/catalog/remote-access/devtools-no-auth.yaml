@@ -10,7 +10,6 @@ tested_with: Node.js
 http:
   paths: [/json/version]
   product: 'headless|devtools'
-  headers:
-    Host: localhost
+  fallback_host: localhost
   format: json
   match: ['"Protocol-Version"', '"Browser"']
