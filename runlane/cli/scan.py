@@ -144,8 +144,8 @@ def exit_code(run: Json, totals: Json, fail_on: Sequence[str], *, allow_incomple
     - `RUN_CANCELLED`: The run was cancelled.
     - `CHECK_FAILED`: A finding matches `fail_on`.
     - `RUN_FAILED`: The run's summary has a warning, for example because the run failed or reached no host.
-    - `RUN_FAILED`: A failed job, a tool that cannot keep to the rate limit or a finding that was not
-      rechecked may hide a match for `fail_on`, and `allow_incomplete` is false.
+    - `RUN_FAILED`: A failed job, a tool that cannot keep to the rate limit, an unreadable result or a
+      finding that was not rechecked may hide a match for `fail_on`, and `allow_incomplete` is false.
     - `RUN_FAILED`: `fail_on` has `exploited`, but no data says what is exploited.
     - `OK`: None of the above applies.
     """
@@ -187,7 +187,11 @@ def _list_doubts(run: Json, totals: Json, fail_on: Sequence[str]) -> list[str]:
         for severity, count in get_field(totals, "not_rechecked", dict[str, int]).items()
         if severity in fail_on or "exploited" in fail_on
     )
-    counts = {"Jobs that failed or did not run": failed, "Earlier findings not rechecked": unchecked}
+    counts = {
+        "Jobs that failed or did not run": failed,
+        "Results that could not be read": get_field(run, "summary", Json).get("unreadable_records"),
+        "Earlier findings not rechecked": unchecked,
+    }
     return [f"{label}: {count}." for label, count in counts.items() if count]
 
 

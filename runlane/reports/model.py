@@ -29,7 +29,7 @@ from runlane.inventory.scopes import name_scope
 from runlane.inventory.statistics.progress import DEFAULT_DAYS
 from runlane.inventory.targets.selection import targets_in
 from runlane.knowledge.exposures import coverage
-from runlane.registry.inspection.outcome import RunOutcome, describe_port_scan, get_run_outcome
+from runlane.registry.inspection.outcome import RunOutcome, describe_coverage, get_run_outcome
 from runlane.registry.inspection.queries import Run, get_run_summary
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.scan_jobs.optional_steps import ProgramStatus
@@ -149,7 +149,7 @@ async def _build_run_report(
         report.warnings.append(
             f"Rejected tool records: {summary.rejected_records}. Their jobs list the reasons."
         )
-    report.coverage[:0] = await describe_port_scan(conn, workspace_id, run_id)
+    report.coverage[:0] = await describe_coverage(conn, workspace_id, run_id)
     report.coverage.extend(describe_login_sites(summary.login_sites))
     diff = await history.diff_run(conn, workspace_id, run_id)
     return replace(report, not_rechecked=unchecked, run=run, summary=summary, diff=diff)

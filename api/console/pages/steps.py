@@ -264,6 +264,10 @@ async def _describe_approval(context: Context, run: RunDetail, step_id: str) -> 
     approval = await rest.get_approval(context.access, run.id, step_id)
     facts: dict[str, object] = {
         "Question": approval.question,
+        **{
+            f"Finding {number}" if number > 1 else "Finding": Link(each.summary, f"/findings/{each.id}")
+            for number, each in enumerate(approval.findings, 1)
+        },
         "Started by": run.created_by or run.trigger,
         "Supplied by": describe_suppliers(run),
         "Input": Mono(format_result(approval.input)) if approval.input else None,

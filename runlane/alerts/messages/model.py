@@ -100,6 +100,7 @@ _FAILED_STEP_TITLE: Final = "Run failed: {run}, at {failed_steps}"
 
 _FACTS: Final = {
     "question": "Question",
+    "named_findings": "Finding",
     "input": "Input",
     "overrides": "Overrides",
     "supplied_by": "Supplied by",

@@ -111,10 +111,11 @@ async def describe_events(
 async def _load_approval(conn: Connection, event: EventSummary) -> dict[str, object]:
     ref = StepIdentity(event.workspace_id, UUID(str(event.data["run_id"])), str(event.data["step_id"]))
     try:
-        approval = await get_approval(conn, ref)
+        approval = await get_approval(conn, ref, with_findings=True)
     except Refused:  # Retention has deleted the run or its steps.
         return {}
     return {
+        "named_findings": "; ".join(each.summary for each in approval.findings),
         "input": approval.input,
         "overrides": approval.overrides,
         "supplied_by": ", ".join(approval.supplied_by),

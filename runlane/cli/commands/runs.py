@@ -357,6 +357,8 @@ def _load_approvals(client: ApiClient, run: Json) -> dict[str, Json]:
 
 def _describe_approval(step_id: str, approval: Json) -> Iterator[str]:
     yield f"Step {step_id} awaits approval. {approval['question'] or ''}".rstrip()
+    for finding in get_field(approval, "findings", list[Json]):
+        yield f"  Finding: {finding['summary']}"
     for each in get_field(approval, "results", list[Json]):
         value = "not known yet" if each["is_pending"] else _as_text(each["result"])
         yield f"  After {each['label']}: {value}"

@@ -525,6 +525,7 @@ silent_targets = table(
     required("target_id", sa.Uuid),
     required("addresses", ARRAY(INET)),
     required("is_current", sa.Boolean, default="true"),  # No later run has had an answer from them.
+    required("is_quiet", sa.Boolean, default="false"),  # They may be turnover, and the run does not warn.
     sa.PrimaryKeyConstraint("run_id", "target_id"),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
     tenant_fk("target_id", "targets", ondelete="CASCADE"),

@@ -3,13 +3,16 @@
 
 One silent host may have been switched off. If several known addresses are all silent, it is likelier that the
 scanner has lost its route. `find_silent` judges whole targets and networks. `find_outages` judges their
-parts: the addresses of one subnet, and those whose names have vanished at once.
+parts: the addresses of one subnet, and the hosts that fell silent in one scan, wherever they are.
+
+A large estate retires a few hosts before every scan. Nothing tells those from a changed firewall rule, so their
+findings stay open too, but they are announced only every `TURNOVER_ALERT_INTERVAL`.
 
 Source: `docs/concepts/inventory.md`, "When nothing answers".
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
@@ -34,6 +37,10 @@ from runlane.scanning.tools.outcomes import JobReason
 
 MIN_SILENT_ADDRESSES: Final = 2
 """They must be of one IP version, because a single machine often has an address of each."""
+
+MAX_TURNOVER_SHARE: Final = 0.1
+"""The part of a network's addresses that may fall silent in one scan as ordinary turnover."""
+TURNOVER_ALERT_INTERVAL: Final = timedelta(days=30)
 
 _MAX_NAMED: Final = 5
 _SAME_SCAN: Final = timedelta(hours=6)
@@ -63,6 +70,8 @@ class AddressReach:
     """When a second scan missed the name."""
     has_finding: bool
     """Whether the run tried in vain to see an open finding of the host."""
+    is_first_miss: bool = False
+    """Whether it has such a finding, against which no try has counted yet."""
 
 
 _OF_RUN: Final = "j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.completed_at IS NOT NULL"
@@ -96,7 +105,7 @@ WITH tried AS MATERIALIZED (
   WHERE {_OF_RUN} AND j.status = 'completed' AND ({_IS_PORT_SCAN} OR j.service_id IS NOT NULL
     AND NOT EXISTS (SELECT FROM jobs j WHERE {_OF_RUN} AND {_IS_PORT_SCAN}))
 ), missed AS MATERIALIZED (
-  SELECT DISTINCT l.asset_id, l.address
+  SELECT DISTINCT l.asset_id, l.address, l.rechecked_at
   FROM pending_evidence e, {lookup_sql("finding_locations", "id = e.location_id")} l, {finding_sql("l")} v
   WHERE e.workspace_id = $workspace_id AND e.run_id = $run_id AND l.status = 'open' AND v.{IS_OPEN}
 ), responses AS (
@@ -116,7 +125,8 @@ WITH tried AS MATERIALIZED (
 )
 SELECT DISTINCT t.id AS target_id, t.value AS target, t.network_id, a.id AS asset_id,
   host(known.address) AS address, r.response, known.answered_at, a.gone_at,
-  a.id IN (SELECT asset_id FROM missed) AS has_finding
+  a.id IN (SELECT asset_id FROM missed) AS has_finding,
+  a.id IN (SELECT asset_id FROM missed GROUP BY 1 HAVING max(rechecked_at) IS NULL) AS is_first_miss
 FROM responses r
 CROSS JOIN {lookup_sql("assets", "id = r.asset_id")} a
 CROSS JOIN {containing_sql("a")} t
@@ -164,12 +174,18 @@ WHERE l.address <> ALL (r.addresses || a.addresses) AND {IS_TRACKED}
 """
 
 _RECORD: Final = """
-INSERT INTO silent_targets (workspace_id, run_id, target_id, addresses)
-SELECT workspace_id, $2, id, $4::text[]::inet[] FROM targets WHERE workspace_id = $1 AND id = $3
+INSERT INTO silent_targets (workspace_id, run_id, target_id, addresses, is_quiet)
+SELECT workspace_id, $2, id, $4::text[]::inet[], $5 FROM targets WHERE workspace_id = $1 AND id = $3
 """
 
 _CURRENT: Final = """
-SELECT DISTINCT target_id, host(unnest(addresses)) FROM silent_targets WHERE workspace_id = $1 AND is_current
+SELECT DISTINCT target_id, host(unnest(addresses)) AS address, is_quiet FROM silent_targets
+WHERE workspace_id = $1 AND is_current
+"""
+
+_WARNED_SINCE: Final = f"""
+SELECT EXISTS (SELECT FROM silent_targets s, {lookup_sql("job_histories", "id = s.run_id")} h
+               WHERE s.workspace_id = $1 AND NOT s.is_quiet AND h.created_at > $2)
 """
 
 # An answer from another part of the target ends an outage only if it keeps no finding open any more.
@@ -201,17 +217,43 @@ def _are_several(addresses: Iterable[str]) -> bool:
     return max(by_version.values(), default=0) >= MIN_SILENT_ADDRESSES
 
 
-def find_outages(reaches: Sequence[AddressReach], now: datetime) -> set[AddressReach]:
+@dataclass(frozen=True, slots=True)
+class Outages:
+    """The addresses that fell silent together. The run counts for the findings of neither kind."""
+
+    major: set[AddressReach]
+    """Subnets, and groups that are too large to be turnover."""
+    minor: set[AddressReach]
+
+
+def find_outages(reaches: Sequence[AddressReach], now: datetime, held: Collection[str] = ()) -> Outages:
     """Return the addresses that fell silent together, even if other parts of their targets answer.
 
     A group without an open finding is left out, so that a retired subnet does not cause warnings forever.
+    `held` are the addresses of the outages that earlier runs found.
     """
-    found: set[AddressReach] = set()
+    major: set[AddressReach] = set()
+    minor: set[AddressReach] = set()
     for network in _group(reaches, lambda each: each.network_id):
-        for group in chain(_group_unrouted(network), _group_vanished(network, now)):
-            if _are_several(each.address for each in group) and any(each.has_finding for each in group):
-                found.update(group)
-    return found
+        answered = {each.address for each in network if each.response == Response.ANSWERED}
+        major.update(*filter(_is_outage, _group_unrouted(network)))
+        for group in filter(_is_outage_of_hosts, _group_simultaneous(network, now, held)):
+            count = len({each.address for each in group})
+            (major if count > MAX_TURNOVER_SHARE * (count + len(answered)) else minor).update(group)
+        # These need not share a time, so they stay together only through the earlier run's verdict.
+        still_silent = [each for each in network if each.response == Response.SILENT and each.address in held]
+        minor.update(still_silent if _is_outage_of_hosts(still_silent) else ())
+    return Outages(major, minor - major)
+
+
+def _is_outage(group: Sequence[AddressReach]) -> bool:
+    return _are_several(each.address for each in group) and any(each.has_finding for each in group)
+
+
+def _is_outage_of_hosts(group: Sequence[AddressReach]) -> bool:
+    # One host may have several addresses, which all of its aliases share.
+    hosts = {frozenset(each.address for each in host) for host in _group(group, lambda each: each.asset_id)}
+    return len(hosts) > 1 and _is_outage(group)
 
 
 def _group_unrouted(reaches: Sequence[AddressReach]) -> Iterator[list[AddressReach]]:
@@ -226,8 +268,10 @@ def _group_unrouted(reaches: Sequence[AddressReach]) -> Iterator[list[AddressRea
                     yield part
 
 
-def _group_vanished(reaches: Sequence[AddressReach], now: datetime) -> Iterator[list[AddressReach]]:
-    """Yield the groups of several names that one scan saw last, or that one scan missed first."""
+def _group_simultaneous(
+    reaches: Sequence[AddressReach], now: datetime, held: Collection[str]
+) -> Iterator[list[AddressReach]]:
+    """Yield the groups of hosts that one scan saw last, or that one scan missed first."""
     answered = {each.address for each in reaches if each.response == Response.ANSWERED}
     routed = set(map(_get_subnet, answered))
     # Where the route evidently works, a mistake in DNS gets some days to pass. They end no finding.
@@ -239,15 +283,12 @@ def _group_vanished(reaches: Sequence[AddressReach], now: datetime) -> Iterator[
         and each.address not in answered
         and (_get_subnet(each.address) not in routed or each.answered_at < recently)
     ]
-    # A retest of one host shifts one of these two times.
-    groups = _split(vanished, lambda each: each.answered_at, _SAME_SCAN)
+    silent = [each for each in reaches if each.response == Response.SILENT and each.address not in answered]
+    # A retest of one host shifts either the time at which it was seen last, or that of its first miss.
+    yield from _split(vanished + silent, lambda each: each.answered_at, _SAME_SCAN)
+    yield [each for each in silent if each.is_first_miss and each.address not in held]
     for part in _split(vanished, lambda each: each.answered_at, timedelta(days=UNSEEN_DAYS)):
-        groups += _split(part, lambda each: each.gone_at or datetime.max.replace(tzinfo=UTC), _SAME_SCAN)
-    for group in groups:
-        # One host may have several addresses, which all of its aliases share.
-        hosts = _group(group, lambda each: each.asset_id)
-        if len({frozenset(each.address for each in host) for host in hosts}) > 1:
-            yield group
+        yield from _split(part, lambda each: each.gone_at or datetime.max.replace(tzinfo=UTC), _SAME_SCAN)
 
 
 def _get_subnet(address: str) -> bytes:
@@ -282,26 +323,36 @@ async def settle_tries(conn: Connection, workspace_id: UUID, run_id: UUID) -> di
     Call it once, in the transaction that has closed the run.
 
     Returns:
-        The silent addresses by target, if they have fallen silent with this run. An outage thus alerts once.
+        The silent addresses by target, if an alert about them is due. An outage alerts once.
     """
     ids = {"workspace_id": workspace_id, "run_id": run_id}
     if (run := await query.fetch_record(conn, _HAS_WORK, **ids)) is None:
         return {}
     reaches = await query.fetch_all(conn, _REACH, AddressReach, **ids)
     judged = [] if run["is_rescan"] else reaches
-    silent = find_silent(judged)
-    target_ids = {each.target_id for each in silent}
-    silent |= find_outages(judged, run["created_at"])
+    unrouted = find_silent(judged)
+    target_ids = {each.target_id for each in unrouted}
 
     await locks.lock_findings(conn, [workspace_id])
-    known = {(row[0], _get_subnet(row[1])) for row in await conn.fetch(_CURRENT, workspace_id)}
+    current = await conn.fetch(_CURRENT, workspace_id)
+    outages = find_outages(judged, run["created_at"], {row["address"] for row in current})
+    major = unrouted | outages.major
+    silent = major | outages.minor
+    announced = {(row["target_id"], row["address"]) for row in current if not row["is_quiet"]}
+    subnets = {(target_id, _get_subnet(address)) for target_id, address in announced}
+    news = {each for each in major if (each.target_id, _get_subnet(each.address)) not in subnets}
+    turnover = {each for each in outages.minor if (each.target_id, each.address) not in announced}
+    since = run["created_at"] - TURNOVER_ALERT_INTERVAL
+    if turnover and not await conn.fetchval(_WARNED_SINCE, workspace_id, since):
+        news |= turnover
     await _end_outages(conn, workspace_id, [each for each in reaches if each.response == Response.ANSWERED])
     rows = []
     new = {}
     for group in _group(silent, lambda each: each.target_id):
         addresses = sorted({each.address for each in group})
-        rows.append((workspace_id, run_id, group[0].target_id, addresses))
-        if any((each.target_id, _get_subnet(each.address)) not in known for each in group):
+        is_quiet = major.isdisjoint(group) and news.isdisjoint(group)
+        rows.append((workspace_id, run_id, group[0].target_id, addresses, is_quiet))
+        if not news.isdisjoint(group):
             new[group[0].target] = addresses
     await conn.executemany(_RECORD, rows)
     pending = await query.fetch_records(
@@ -328,11 +379,11 @@ async def _end_outages(conn: Connection, workspace_id: UUID, answered: Sequence[
 
 
 async def list_silent_targets(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, list[str]]:
-    """Return the addresses that were silent together in a finished run, by the value of their target."""
+    """Return the silent addresses of which a finished run warns, by the value of their target."""
     row = silent_targets.c
     statement = select(targets.c.value, row.addresses).join_from(silent_targets, targets)
     rows = await query.fetch_records(
-        conn, statement.where(row.workspace_id == workspace_id, row.run_id == run_id)
+        conn, statement.where(row.workspace_id == workspace_id, row.run_id == run_id, ~row.is_quiet)
     )
     return {value: list(map(str, addresses)) for value, addresses in rows}
 
@@ -343,7 +394,8 @@ def describe_silence(addresses_by_target: Mapping[str, Sequence[str]]) -> str:
     return (
         f"Hosts of {_name_some(addresses_by_target)} fell silent together ({addresses}), "
         "so the run does not count for the findings there. Check the scanner's route and resolver. "
-        "If the hosts are retired, mark their findings as resolved."
+        "If the hosts are retired, mark their findings as resolved, or remove the hosts from the source that "
+        "lists them."
     )
 
 

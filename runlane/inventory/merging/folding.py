@@ -1,7 +1,8 @@
-"""The lesser findings that are part of an application's missing login or debug mode, and have the same fix.
+"""The lesser findings that are part of a missing login, a debug mode or a listing, and have the same fix.
 
 An open Alertmanager also shows its metrics, profiler and debug variables. That is one finding. If any of them
-is still open once the application has a login, it becomes a finding of its own.
+is still open once the application has a login, it becomes a finding of its own. Likewise, the folders below a
+listed folder are part of its finding.
 """
 
 import itertools
@@ -22,6 +23,7 @@ _ENDPOINT_CHECKS: Final = frozenset({"admin-page-no-auth", "go-expvar", "go-ppro
 _DEBUG_CHECKS: Final = frozenset({"django-debug", "werkzeug-debugger"})
 """Debug modes that put Python's traceback on every error page."""
 _TRACE_CHECK: Final = "stack-trace"
+_LISTING_CHECK: Final = "directory-listing"
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +54,8 @@ class Folding:
             record = each.record
             may_fold = _is_lesser(record) or any(_list_filled_directories(each.check, record))
             folds = await self._get_folds(each.check) if may_fold else {}
-            if names := sorted({fold.lesser.name for fold in folds.values() if fold.cause.key == record.key}):
+            included = (fold.lesser for fold in folds.values() if fold.cause.key == record.key)
+            if names := sorted(set(map(_name_lesser, included))):
                 description = f"{record.description or ''} This finding includes: {'; '.join(names)}."
                 each.record = replace(record, description=description.lstrip())
             if record.key not in folds:
@@ -83,10 +86,18 @@ def get_lesser_checks(check_id: str) -> frozenset[str]:
     """Return the IDs of the checks whose findings a finding of this check may include."""
     if check_id in _DEBUG_CHECKS:
         return frozenset({_TRACE_CHECK})
+    if check_id == _LISTING_CHECK:
+        return frozenset({_LISTING_CHECK})
     return _ENDPOINT_CHECKS if _get_open_product(check_id) else frozenset()
 
 
+def _name_lesser(record: FindingRecord) -> str:
+    return "the listed folders below it" if record.check == _LISTING_CHECK else record.name
+
+
 def _is_lesser(record: FindingRecord) -> bool:
+    if record.check == _LISTING_CHECK:
+        return record.url is not None
     if record.check == _TRACE_CHECK:  # Another language's trace comes from another application.
         return "Traceback" in (record.evidence or "")
     return record.check in _ENDPOINT_CHECKS
@@ -102,6 +113,9 @@ def _list_directories(record: FindingRecord) -> Iterator[str]:
     """Yield the URL of each directory in which a built-in check may have run to find this."""
     rule = builtin_checks()[record.check].http
     url = (record.url or "").partition("?")[0]
+    if record.check == _LISTING_CHECK:  # From the parent up, so that the topmost listing takes the others.
+        yield from (url[: index + 1] for index in reversed(range(len(url) - 1)) if url[index] == "/")
+        return
     if rule and not rule.paths:  # It reads every page.
         yield from (url[: index + 1] for index, character in enumerate(url) if character == "/")
     for path in (each.partition("?")[0] for each in (rule.paths if rule else ())):
@@ -110,7 +124,9 @@ def _list_directories(record: FindingRecord) -> Iterator[str]:
 
 
 def _list_filled_directories(check: CheckJob, record: FindingRecord) -> Iterator[str]:
-    """Yield the URL of the directory of an application without a login or in debug mode, if any."""
+    """Yield the URL of a listed folder, or of an application without a login or in debug mode, if any."""
+    if record.check == _LISTING_CHECK and record.url and record.url.endswith("/"):
+        yield record.url
     if record.check in _DEBUG_CHECKS:
         yield from _list_directories(record)
     if not (product := _get_open_product(record.check)):

@@ -492,12 +492,12 @@ def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
         fields = Fields.from_raw(dict(coverage))
         witness = Fields.from_raw(coverage.get("witness", {}))
         selection = (
-            fields.texts("checks", 200, MAX_CHECKS),
+            _read_check_ids(fields, "checks"),
             fields.excerpt("profile", 16_384),
-            fields.texts("inconclusive_checks", 200, MAX_CHECKS),
+            _read_check_ids(fields, "inconclusive_checks"),
             fields.texts("tags", 100, MAX_CHECKS),
-            fields.texts("ruled_out", 200, MAX_CHECKS),
-            fields.texts("verified", 4_000, MAX_CHECKS),
+            _read_check_ids(fields, "ruled_out"),
+            _read_check_ids(fields, "verified", 4_000),
             {name: witness.text(name, 1_000) for name in witness.values},
         )
         if coverage.get("url") is None:
@@ -507,6 +507,12 @@ def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
     except MalformedRecord:
         return None
     return CheckCoverage(url.host, url.port, url.path, *selection) if read_prefix(str(url)) else None
+
+
+def _read_check_ids(fields: Fields, name: str, max_length: int = 200) -> tuple[str, ...]:
+    """Read entries such as `CHECK` or `CHECK URL`, with the ID in lower case, as findings store it."""
+    entries = (each.partition(" ") for each in fields.texts(name, max_length, MAX_CHECKS))
+    return tuple(check_id.lower() + space + url for check_id, space, url in entries)
 
 
 def read_prefix(value: object) -> str | None:

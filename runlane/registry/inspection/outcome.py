@@ -40,7 +40,7 @@ from runlane.registry.scan_jobs.check_jobs import MAX_SITE_ADDRESSES
 from runlane.registry.scan_jobs.optional_steps import ProgramUsage, list_program_usage
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category, FanOut
-from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
+from runlane.scanning.tools.outcomes import COMPUTED_URLS, INTERRUPTED, OUTSIDE_SUBJECT, JobReason
 from runlane.scanning.tools.portlists import MAX_PORT, MalformedPorts, parse_ports
 from runlane_sdk._engine import linked_runs
 from runlane_sdk._engine.job_specs import NO_ELEMENT, NO_LIST, OUTCOME_UNKNOWN, TASK_FAILED, TASK_SKIPPED
@@ -186,6 +186,10 @@ class RunOutcome:
     login_sites: list[str] | None = described(
         "The sites that were sent the credentials in `headers`. Null if the run had none.", default=None
     )
+    unreadable_records: int = described(
+        "The malformed ones among `rejected_records` that may have been a finding, a port or a site.",
+        default=0,
+    )
 
 
 _OUTCOME: Final = TypeAdapter(RunOutcome)
@@ -199,6 +203,11 @@ ON CONFLICT DO NOTHING
 """
 
 _IS_ORDINARY: Final = f"condition IN ('{Condition.SUCCESS}', '{Condition.ANY}')"
+
+_MAY_HIDE_FINDINGS: Final = (
+    f"'{Category.VULNERABILITIES}', '{Category.PORTS_SCANNER}', '{Category.HTTP_PROBE}'"
+)
+"""The categories whose lost records are findings, or services that then get no checks."""
 
 # A name server can answer for a host that is down, so only port scans count if the run has any.
 _RUN: Final = f"""
@@ -226,10 +235,15 @@ SELECT h.status, h.failure, h.jobs_pruned_at IS NOT NULL AND h.kind <> '{TASKS_K
         WHERE s.workspace_id = $1 AND s.run_id = $2 AND t.category = '{Category.PORTS_SCANNER}'
           AND s.copied_from IS NULL))
   ) AS has_reached,
-  (SELECT coalesce(sum((a.summary ->> 'rejected')::int), 0)
-   FROM jobs j JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
-   WHERE j.workspace_id = $1 AND j.run_id = $2) AS rejected_records
-FROM job_histories h
+  records.*
+FROM job_histories h, (
+  SELECT coalesce(sum(n.rejected), 0) AS rejected_records,
+    coalesce(sum(n.rejected - n.outside) FILTER (WHERE j.category IN ({_MAY_HIDE_FINDINGS})), 0)
+      AS unreadable_records
+  FROM jobs j JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt, LATERAL (
+    SELECT (a.summary ->> 'rejected')::int AS rejected,
+      coalesce((a.summary -> 'reasons' ->> $4::text)::int, 0) AS outside) n
+  WHERE j.workspace_id = $1 AND j.run_id = $2) records
 WHERE h.workspace_id = $1 AND h.id = $2
 """
 
@@ -248,6 +262,11 @@ FROM jobs j LEFT JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attemp
 WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.category = '{Category.PORTS_SCANNER}'
   AND NOT {is_rerun("j")} AND a.coverage ->> 'protocol' IS DISTINCT FROM 'udp'
 GROUP BY 1
+"""
+
+_COMPUTED_URLS: Final = f"""
+SELECT DISTINCT j.service_id FROM jobs j JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
+WHERE j.workspace_id = $1 AND j.run_id = $2 AND a.coverage ? '{COMPUTED_URLS}'
 """
 
 _SITE_CHECKERS: Final = ", ".join(
@@ -367,7 +386,10 @@ async def get_run_outcome(
                 each["job_id"] = None
         return _OUTCOME.validate_python(saved)
     run = require_found(
-        await conn.fetchrow(_RUN, workspace_id, run_id, list(WORKFLOW_TOOLS)), "run", run_id, RUN_HINT
+        await conn.fetchrow(_RUN, workspace_id, run_id, list(WORKFLOW_TOOLS), OUTSIDE_SUBJECT),
+        "run",
+        run_id,
+        RUN_HINT,
     )
     gaps: dict[tuple[str, str, str], CoverageGap] = {}
     values = {"workspace_id": workspace_id, "run_id": run_id, "limit": max_subjects}
@@ -399,6 +421,7 @@ async def get_run_outcome(
         found,
         run["rejected_records"],
         login_sites=await list_login_sites(conn, workspace_id, run_id),
+        unreadable_records=run["unreadable_records"],
     )
 
 
@@ -406,7 +429,7 @@ async def save_run_outcome(conn: Connection, workspace_id: UUID, run_id: UUID) -
     """Store a finished run's outcome, so that it no longer depends on the completed jobs. Idempotent."""
     outcome = await get_run_outcome(conn, workspace_id, run_id, MAX_SAVED_SUBJECTS)
     saved = _OUTCOME.dump_python(outcome, mode="json")
-    port_scan = await describe_port_scan(conn, workspace_id, run_id)
+    port_scan = await describe_coverage(conn, workspace_id, run_id)
     await conn.execute(_SAVE, workspace_id, run_id, saved, port_scan)
 
 
@@ -450,8 +473,8 @@ def summarize_error(error: str) -> str:
     return text if len(text) <= MAX_CAUSE_CHARS else f"{text[: MAX_CAUSE_CHARS - 1]}…"
 
 
-async def describe_port_scan(conn: Connection, workspace_id: UUID, run_id: UUID) -> list[str]:
-    """Return sentences that count a run's scanned ports, and the addresses that ignored some of them."""
+async def describe_coverage(conn: Connection, workspace_id: UUID, run_id: UUID) -> list[str]:
+    """Return sentences about the limits of a whole run: its ports, and the scripts that it could not follow."""
     if (saved := await conn.fetchval(f"SELECT port_scan {_SAVED}", workspace_id, run_id)) is not None:
         return list(saved)
     ports, filtered = set[int](), set[str]()
@@ -459,9 +482,12 @@ async def describe_port_scan(conn: Connection, workspace_id: UUID, run_id: UUID)
         filtered.update(row["filtered"] or ())
         with suppress(MalformedPorts):
             ports |= set(parse_ports(row["ports"] or ""))
+    sites = await query.fetch_values(conn, _COMPUTED_URLS, workspace_id, run_id)
     sentences = {
         f"TCP ports scanned: {len(ports):,} of {MAX_PORT:,}.": ports,
         f"Addresses with filtered ports, which did not respond: {len(filtered)}.": filtered,
+        f"Sites whose scripts compute URLs, which a scan cannot follow: {len(sites)}. "
+        "To have such URLs checked, pass them in start_urls.": sites,
     }
     return [text for text, counted in sentences.items() if counted]
 

@@ -112,9 +112,9 @@ class TcpService:
         return prove_dialogue(check, self.endpoint, turns, transport=transport)
 
     @asynccontextmanager
-    async def connect(self) -> AsyncIterator[Channel]:
+    async def connect(self, alpn: str | None = None) -> AsyncIterator[Channel]:
         sock = await self.egress.connect(self.address, self.port)
-        context, name = (permissive_context(), self.host) if self.uses_tls else (None, None)
+        context, name = (permissive_context(alpn), self.host) if self.uses_tls else (None, None)
         async with asyncio.timeout(self.timeout_s):
             reader, writer = await asyncio.open_connection(sock=sock, ssl=context, server_hostname=name)
         try:

@@ -58,12 +58,14 @@ class TlsClient:
     `received` holds the bytes that the server sent.
     """
 
-    def __init__(self, sock: socket.socket, host: str, *, expects_tls: bool = False) -> None:
+    def __init__(
+        self, sock: socket.socket, host: str, *, expects_tls: bool = False, alpn: str | None = None
+    ) -> None:
         self.received = b""
         self._timeout_s = HANDSHAKE_TIMEOUT_S * (PATIENCE if expects_tls else 1)
         self._sock = sock
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = permissive_context().wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+        self._tls = permissive_context(alpn).wrap_bio(self._incoming, self._outgoing, server_hostname=host)
 
     async def handshake(self) -> Handshake:
         """Attempt a TLS handshake. Network and protocol errors are returned in the result, not raised."""

@@ -132,12 +132,18 @@ class ResponseReader:
                 self.headers.clear()
         raise ValueError(f"The response headers exceed {MAX_HEAD_BYTES} bytes or {_MAX_HEAD_LINES} lines.")
 
-    async def read_body(self, max_bytes: int) -> bool:
-        """Read up to `max_bytes` of the decoded body. Return whether the connection can be reused."""
+    @property
+    def is_event_stream(self) -> bool:
+        return self.headers.get("content-type", "").lower().startswith("text/event-stream")
+
+    async def read_body(self, max_bytes: int, *, with_events: bool = False) -> bool:
+        """Read up to `max_bytes` of the decoded body. Return whether the connection can be reused.
+
+        An event stream may never end, so it is read only `with_events`.
+        """
         self.body = BoundedBody(max_bytes, self.headers.get("content-encoding", ""))
         lengths = {part.strip() for part in self.headers.get("content-length", "").split(",")}
-        content_type = self.headers.get("content-type", "").lower()
-        if self.status in (101, 204, 304) or content_type.startswith("text/event-stream"):
+        if self.status in (101, 204, 304) or (self.is_event_stream and not with_events):
             return False
         if "chunked" in self.headers.get("transfer-encoding", "").lower():
             is_delimited = await self._read_chunks()

@@ -46,6 +46,8 @@ class ServiceProbe:
     ports: tuple[int, ...]
     request: bytes
     reply: bytes
+    alpn: str | None = None
+    """The protocol's name in a TLS handshake, if its servers insist on one."""
 
 
 def _framed(body: bytes, length_bytes: int) -> bytes:
@@ -117,6 +119,9 @@ _HTTP: Final = ServiceProbe(
 )
 _PLAIN_HTTP: Final = replace(_HTTP, reply=_HTTP.reply + rb"(?!.*(?:HTTPS|SSL|TLS|(?i:location: https)))")
 """Does not match a slow TLS server's complaint about a plain request."""
+_HTTP2: Final = ServiceProbe(
+    "http2", (), b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0", rb"\0\0.\x04\0{5}", alpn="h2"
+)
 
 PROBES: Final = (
     ServiceProbe(
@@ -165,7 +170,7 @@ PROBES: Final = (
     ServiceProbe("socks4", (), b"\4" + bytes(8), rb"\0[\x5b-\x5d].{6}\Z"),  # an undefined command
     # The server repeats the handshake. The Version command after it tells the server from an echo service.
     ServiceProbe("jdwp", (5005,), b"JDWP-Handshake\0\0\0\x0bscan\0\1\1", rb"JDWP-Handshake"),
-    ServiceProbe("http2", (), b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0", rb"\0\0.\x04\0{5}"),
+    _HTTP2,
     # CouchDB and Icecast ignore `OPTIONS *`.
     replace(_PLAIN_HTTP, ports=(5984, 8000), request=b"GET /robots.txt HTTP/1.0\r\n\r\n"),
 )
@@ -219,6 +224,8 @@ class ServiceIdentifier:
                 return
             # A port that ignored the handshake has had its HTTP request.
             if (self.has_replied or self.fields["tls"] is not None) and await self._try([_HTTP]):
+                return
+            if self.fields["tls"] and await self._try([_HTTP2]):
                 return
             has_rejected = self._has_hung_up or self.fields["tls"] is False
             if self.has_replied or (not is_brief and (has_rejected or is_intrusive)):
@@ -288,7 +295,7 @@ class ServiceIdentifier:
         loop, reply = asyncio.get_running_loop(), b""
         with suppress(OSError), await self._connect() as sock:
             if self.fields["tls"]:
-                client = TlsClient(sock, self._host)
+                client = TlsClient(sock, self._host, alpn=probe.alpn)
                 if (await client.handshake()).is_established:
                     self._match(probe, await client.request(probe.request))
                 return

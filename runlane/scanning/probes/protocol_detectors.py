@@ -13,6 +13,7 @@ from typing import Final
 
 from runlane.scanning.probes.excerpts import escape_bytes
 from runlane.scanning.probes.exchanges import TcpService, UnexpectedReply
+from runlane.scanning.probes.grpc_reflection import check_grpc
 from runlane.scanning.probes.network_checks import CheckResults
 from runlane.scanning.probes.proofs import join_command
 from runlane.scanning.probes.smb import find_guest_share
@@ -172,6 +173,7 @@ async def _check_rsync(service: TcpService) -> CheckResults:
 
 
 DETECTORS: Final[Mapping[str, Callable[[TcpService], Awaitable[CheckResults]]]] = {
+    "grpc": check_grpc,
     "ldap": _check_ldap,
     "rsync": _check_rsync,
     "shell": _check_shell,

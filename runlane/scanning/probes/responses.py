@@ -130,6 +130,10 @@ class WebResponse:
         return self.content_type in {"text/html", "application/xhtml+xml"}
 
     @property
+    def is_event_stream(self) -> bool:
+        return self.content_type == "text/event-stream"
+
+    @property
     def is_script(self) -> bool:
         return self.content_type.endswith("script") or self.url.path.endswith((".js", ".mjs"))
 

@@ -55,6 +55,8 @@ class ScriptReader:
     """The reader of one site's scripts, since a URL may be put together from strings in several of them."""
 
     def __init__(self, omissions: Omissions) -> None:
+        self.computes_urls = False
+        """Whether a script requests URLs that no string names. Nearly every bundle does, so it is no gap."""
         self._omissions = omissions
         self._api_root = ""
         self._chunk_terms: list[str | dict[str, str]] = []
@@ -118,9 +120,9 @@ class ScriptReader:
         return matches
 
     def _list_api_paths(self, methods: MethodReader, url: Url) -> Iterator[str]:
-        if compile_pattern(_COMPUTED_CALL).search(methods.source):
-            note = "The script computes URLs, so its API was not fully explored. Pass them in start_urls."
-            self._omissions.add(note, url)
+        self.computes_urls = self.computes_urls or bool(
+            compile_pattern(_COMPUTED_CALL).search(methods.source)
+        )
         yield from (path for path in self._find_readable(_API_PATH, methods, url) if "/" in path)
         for path in self._find_readable(_READ_CALL, methods, url):
             is_whole = path.startswith("http") or _API_ROOT.match(path)

@@ -57,6 +57,12 @@ def _list_numbers(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)]
 
 
+def is_device(response: WebResponse) -> bool:
+    """Return whether a response seems to come from an embedded device, on which any request may act."""
+    # Only a server without a clock may leave out the date (RFC 9110, 6.6.1), and TLS needs a clock.
+    return ("date" not in response.headers and not response.tls) or is_appliance(response)
+
+
 def is_appliance(response: WebResponse) -> bool:
     products = (builtin_products().get(name) for name, _ in recognize(response))
     return any(each and each.is_appliance for each in products)

@@ -39,9 +39,14 @@ class TlsSession:
 
 
 @cache
-def permissive_context() -> ssl.SSLContext:
-    """Return the shared client context, which verifies nothing and supports legacy protocols and ciphers."""
+def permissive_context(alpn: str | None = None) -> ssl.SSLContext:
+    """Return a shared client context, which verifies nothing and supports legacy protocols and ciphers.
+
+    `alpn` is the application protocol to offer, such as `h2`.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if alpn:
+        context.set_alpn_protocols([alpn])
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED

@@ -10,12 +10,12 @@ import secrets
 import socket
 import ssl
 from collections import defaultdict
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from types import MappingProxyType
-from typing import Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self, TypeAlias
 
 from runlane.core.hosts import format_endpoint
 from runlane.scanning.probes.egress import Egress, Scope, target_host
@@ -61,6 +61,13 @@ _HEADERS: Final = {
 _NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 _TLS_REFUSAL: Final = re.compile(r"ALERT|TLSV1_|UNSUPPORTED_PROTOCOL")
 """OpenSSL reasons which show that the peer speaks TLS."""
+
+OnEvents: TypeAlias = Callable[[bytes], Awaitable[bool]]
+"""Is given all of an event stream that has arrived so far, and returns whether that is enough."""
+
+
+class _EnoughEvents(Exception):
+    """Ends the reading of an event stream."""
 
 
 class _Connection(NamedTuple):
@@ -199,12 +206,13 @@ class WebClient:
         method: str = "GET",
         body: str = "",
         is_anonymous: bool = False,
+        on_events: OnEvents | None = None,
     ) -> WebResponse:
         """Send a request and return as much of the response as arrives.
 
         `is_anonymous` leaves out the job's custom headers, which may hold credentials. In header values,
         `{{address}}` stands for the server's IP address and port, `{{host}}` for its name, and `{{domain}}`
-        for the target's domain.
+        for the target's domain. The body of an event stream is read only if there is `on_events`.
 
         If the server responds that it is throttling requests, the request may be repeated once after a pause.
         Requests with extra `headers`, such as login attempts, are never repeated.
@@ -244,7 +252,9 @@ class WebClient:
             cookie_url=next((each for each in sources if each and each.origin == url.origin), None),
             needs_headers=has_credentials(custom) or None in sources,
         )
-        send = partial(self._send, url, max_body, request, {} if headers or is_anonymous else cookies)
+        send = partial(
+            self._send, url, max_body, request, {} if headers or is_anonymous else cookies, on_events
+        )
         response = await send()
         if is_protected:
             self.single_responses[url] = response
@@ -321,7 +331,12 @@ class WebClient:
             raise EgressDenied(f"Port {url.port} may belong to a device that a request would disturb.")
 
     async def _send(
-        self, url: Url, max_body: int, request: WebRequest, cookies: dict[str, str]
+        self,
+        url: Url,
+        max_body: int,
+        request: WebRequest,
+        cookies: dict[str, str],
+        on_events: OnEvents | None,
     ) -> WebResponse:
         if self._idle[url.origin] and self._loop.time() < self._deadline:
             await self._egress.pace()
@@ -334,12 +349,14 @@ class WebClient:
             )
         if self._idle[url.origin]:
             try:
-                return await self._exchange(self._idle[url.origin].pop(), url, request, max_body, cookies)
+                return await self._exchange(
+                    self._idle[url.origin].pop(), url, request, max_body, cookies, on_events
+                )
             except NoHttpResponse as error:
                 # The server may have closed the idle connection, or sent more than its Content-Length.
                 if isinstance(error.__cause__, TimeoutError):
                     raise
-        return await self._exchange(await self._connect(url), url, request, max_body, cookies)
+        return await self._exchange(await self._connect(url), url, request, max_body, cookies, on_events)
 
     async def _connect(self, url: Url) -> _Connection:
         if self._scope is None:
@@ -371,7 +388,13 @@ class WebClient:
         return asyncio.timeout_at(min(self._deadline, self._loop.time() + limit_s))
 
     async def _exchange(
-        self, connection: _Connection, url: Url, request: WebRequest, max_body: int, cookies: dict[str, str]
+        self,
+        connection: _Connection,
+        url: Url,
+        request: WebRequest,
+        max_body: int,
+        cookies: dict[str, str],
+        on_events: OnEvents | None,
     ) -> WebResponse:
         """Send a request and read its response. If that is a redirect, add its cookies to `cookies`."""
         stream, writer, sock, address, session = connection
@@ -383,7 +406,17 @@ class WebClient:
                     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
             return stream.read(READ_BYTES)
 
-        reader = ResponseReader(receive)
+        async def receive_events() -> bytes:
+            if (
+                on_events
+                and reader.is_event_stream
+                and (events := reader.body.value())
+                and await on_events(events)
+            ):
+                raise _EnoughEvents
+            return await receive()
+
+        reader = ResponseReader(receive_events if on_events else receive)
         started = answered = self._loop.time()
         is_reusable = False
         failure = None
@@ -393,7 +426,8 @@ class WebClient:
             async with self._timeout(REQUEST_TIMEOUT_S):
                 await reader.read_head()
                 answered = self._loop.time()
-                is_reusable = await reader.read_body(max_body)
+                with suppress(_EnoughEvents):
+                    is_reusable = await reader.read_body(max_body, with_events=on_events is not None)
         except (OSError, EOFError, ValueError) as error:
             failure = error
         finally:

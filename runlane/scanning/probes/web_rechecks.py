@@ -212,7 +212,7 @@ async def describe_directories(site: Site) -> dict[str, str]:
 
 def list_finding_directories(site: Site) -> dict[str, bool]:
     """Return the directories in the findings' URLs, and whether each would outlast a fix."""
-    rules = {check.id: rule for check, rule in (site.rules | site.path_rules).items()}
+    rules = {check.id: rule for check, rule in (site.rules | site.path_rules | site.api_rules).items()}
     directories: dict[str, bool] = {}
     for check_id, _, text in (
         each.partition(" ") for each in {*site.list_findings(), *site.job.target.known_findings}

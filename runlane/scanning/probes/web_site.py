@@ -78,6 +78,8 @@ class Site:
     rules: dict[Check, HttpRule]
     path_rules: dict[Check, HttpRule]
     """The checks that choose their own requests, which `rules` lacks."""
+    api_rules: dict[Check, HttpRule] = field(default_factory=dict)
+    """The checks that ask the site to describe its API, which both of those lack."""
     is_reachable: bool = False
     has_moved: bool = False
     """Whether every request so far was redirected to the site's new origin."""
@@ -205,7 +207,7 @@ class Site:
         """Repeat a request whose name was rejected. Return `rejection` if another site would answer.
 
         A proxy hands a request with another name to another of its sites. The answer belongs to this site
-        only if the server does not route by name, which it shows by rejecting an unknown name in the same way.
+        only if the server does not route by name, which it shows by rejecting an unknown name alike.
         """
 
         async def send(host: str) -> WebResponse | None:
@@ -633,6 +635,8 @@ async def report(site: Site, check: Check, response: WebResponse, summary: str |
     is_unsupported = response.status in (405, 501) and rule.method != "GET"
     # A refusal by an API or by the product itself is no ban, even if it applies to every path.
     is_product = response.headers.get("server", "").partition("/")[0] == rule.product
+    # A reverse proxy replaces `Server`, but passes on a header such as `X-Squid-Error`.
+    is_product |= any(name.startswith(f"x-{rule.product}-") for name in response.headers)
     is_api = is_product or response.content_type == "application/json"
     is_denied = response.status == 403 and is_api and check.lacks_login
     is_clear = is_unsupported or (is_denied and not response.inconclusive)

@@ -1,9 +1,9 @@
 """Read-only vulnerability checks for a web service, chosen for a low false positive rate.
 
 The site's root is checked first, then the URLs of earlier findings, then the pages, directories and
-applications that a crawl reveals, and last the proxy's path handling. Default credentials are tried only with
-the option `default_logins`, because login attempts are intrusive. With the option `report_urls`, the crawl's
-URLs are reported too, so that no step has to crawl the site again.
+applications that a crawl reveals, the proxy's path handling, and last the APIs that describe themselves.
+Default credentials are tried only with the option `default_logins`, because login attempts are intrusive.
+With the option `report_urls`, the crawl's URLs are reported too, so that no step has to crawl again.
 """
 
 import re
@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final
 
 from runlane.core.addresses import parse_address
+from runlane.scanning.probes.api_checks import ApiChecks
 from runlane.scanning.probes.job import Emit, ProbeJob, ProbeResult
 from runlane.scanning.probes.options import CHECK_OPTIONS, CRAWL_OPTIONS
 from runlane.scanning.probes.page_checks import PageChecks
@@ -46,11 +47,11 @@ from runlane.scanning.probes.web_witness import Page, Witness, choose_missing, d
 from runlane.scanning.probes.webcrawl import Crawler, Link, UrlReport, restrict_site
 from runlane.scanning.tools import GIT_REPOSITORY, Category, FanOut, Probe, Tool
 from runlane.scanning.tools.adapters.options import FLAG, integer
-from runlane.scanning.tools.checks.model import PATH_DETECTORS, Check, HttpRule, Proof
+from runlane.scanning.tools.checks.model import API_DETECTORS, PATH_DETECTORS, Check, HttpRule, Proof
 from runlane.scanning.tools.fingerprints import gitleaks, retirejs
 from runlane.scanning.tools.harmless import is_file, replace_destination
 from runlane.scanning.tools.headers import has_credentials
-from runlane.scanning.tools.outcomes import INTERRUPTED, LIBRARIES, JobReason
+from runlane.scanning.tools.outcomes import COMPUTED_URLS, INTERRUPTED, LIBRARIES, JobReason
 from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
 from runlane.scanning.tools.redaction import redact_urls
 from runlane.scanning.tools.urls import MASK, Url, parse_url
@@ -94,6 +95,7 @@ class _Survey:
     """What the crawl has shown of a site."""
 
     page_checks: PageChecks
+    api_checks: ApiChecks
     crawler: Crawler | None = None
     urls: UrlReport | None = None
     pages: set[str] = field(default_factory=set)
@@ -112,11 +114,14 @@ class _Survey:
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     async with WebClient(job) as client:
         rules = dict(_list_rules(job, client.start.host))
+        api_rules = {
+            check: rules.pop(check) for check in list(rules) if rules[check].detector in API_DETECTORS
+        }
         path_rules = {check: rule for check, rule in rules.items() if rule.detector in PATH_DETECTORS}
         # The few checks of every directory go first, in case a firewall bans the scanner after a while.
         ordered = sorted(rules.items(), key=lambda each: each[1].applies_to != "directories")
         rules = {check: rule for check, rule in ordered if check not in path_rules}
-        site = Site(client, job, emit, parse_url(client.start.origin), rules, path_rules)
+        site = Site(client, job, emit, parse_url(client.start.origin), rules, path_rules, api_rules)
         result = await _check_site(site)
         await site.emit_held()
         # A check may have read a file, such as `/.env`, that the crawl has left out.
@@ -143,7 +148,7 @@ def _list_rules(job: ProbeJob, host: str) -> Iterator[tuple[Check, HttpRule]]:
 
 async def _check_site(site: Site) -> ProbeResult:
     findings = site.job.target.known_findings
-    survey = _Survey(PageChecks(site))
+    survey = _Survey(PageChecks(site), ApiChecks(site))
     await _check_start(site, "/")
     await _check_denied_root(site)
     for start in site.client.start_urls:
@@ -159,17 +164,19 @@ async def _check_site(site: Site) -> ProbeResult:
     if is_confirmed:
         witness = await describe_directories(site)
     # The path checks alone, as in a retest, cover nothing before the crawl.
-    elif site.covered or (site.path_rules and not site.rules and not site.problem):
+    elif site.covered or ((site.path_rules or site.api_rules) and not site.rules and not site.problem):
         await _check_unlinked(site, "/")
         mounts = await _check_subdirectories(site, survey)
         await _search_unchecked_files(site)
         remaining = [each for each in findings if each.partition(" ")[2] in unsettled]
         unsettled = await recheck_findings(site, remaining, is_crawled=True)
         unsettled |= await _check_paths(site, survey, mounts)
+        unsettled |= await survey.api_checks.run()
         witness = await describe_directories(site)
         site.note(None if site.has_moved else await find_change(site))
     elif site.is_reachable and site.failures < MAX_FAILURES:
         await _crawl(site, survey, is_checked=False)
+        unsettled |= await survey.api_checks.run()
     return _conclude(site, survey, witness, unsettled)
 
 
@@ -192,6 +199,8 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
         coverage["moved_to"] = f"{moved_to.host}:{moved_to.port}"
     if survey.libraries is not None:
         coverage[LIBRARIES] = survey.libraries
+    if survey.crawler and survey.crawler.scripts.computes_urls:
+        coverage[COMPUTED_URLS] = True
     if unsettled:
         coverage["inconclusive"] = sorted(unsettled)
     # A secret that has left its file may be in another one.
@@ -373,6 +382,7 @@ async def _visit(site: Site, survey: _Survey, link: Link, response: WebResponse 
             survey.page_directories.update(parents[: _MAX_MOUNT_DEPTH + 1])
     if response is not None:
         survey.page_checks.add(response)
+        survey.api_checks.add(response)
         # The front page has checks of its own.
         if response.content_type.endswith("json") and link.url.path != "/" and not link.is_file:
             await request_again(site, "endpoints", link.url)

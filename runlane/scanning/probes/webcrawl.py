@@ -33,7 +33,7 @@ from runlane.scanning.probes.redirects import follow_redirects, leads_inside, sk
 from runlane.scanning.probes.responses import Inconclusive, WebResponse
 from runlane.scanning.probes.robots import MAX_RULES, is_static, parse_lines, select_rules
 from runlane.scanning.probes.script_links import FILE_NAME, ScriptReader, is_api_path
-from runlane.scanning.probes.technologies import is_appliance
+from runlane.scanning.probes.technologies import is_device
 from runlane.scanning.probes.web import (
     MAX_BODY_BYTES,
     MAX_SCRIPT_BYTES,
@@ -52,7 +52,7 @@ from runlane.scanning.tools.harmless import (
     is_program,
     is_script,
 )
-from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.outcomes import COMPUTED_URLS, JobReason
 from runlane.scanning.tools.records import MAX_LINKED_NAMES
 from runlane.scanning.tools.urls import Url
 
@@ -168,6 +168,8 @@ class UrlReport:
         coverage: dict[str, object] = {"prefix": crawler.origin}
         if crawler.hidden:
             coverage["inconclusive"] = sorted(crawler.hidden)
+        if crawler.scripts.computes_urls:
+            coverage[COMPUTED_URLS] = True
         result = web_result(coverage, crawler.problem, reachable=crawler.is_reachable)
         result.complete &= crawler.is_exhaustive and not crawler.has_withheld
         is_empty = result.complete and not self._has_application
@@ -208,7 +210,7 @@ class Crawler:
         self._max_pages = options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES)
         self._spent = Counter[str]()
         """The requests by `Link.budget`."""
-        self._scripts = ScriptReader(client.omissions)
+        self.scripts = ScriptReader(client.omissions)
         self._max_depth = options.integer("max_depth", DEFAULT_DEPTH, 1, MAX_DEPTH)
         self._on_url = on_url
         self._found = {self._start}
@@ -352,7 +354,7 @@ class Crawler:
 
     def _find_named(self, parent: Link, response: WebResponse) -> list[Link]:
         document = parent.document if parent.document and not response.is_html else _find_base(response)
-        named = list(self._scripts.read(response, document))
+        named = list(self.scripts.read(response, document))
         if parent.url.path.endswith(".js") and response.status == 200 and not parent.is_guess:
             named.append((replace(parent.url, path=f"{parent.url.path}.map", query=""), True))  # A hidden map
         return [
@@ -520,9 +522,7 @@ class Crawler:
 def restrict_site(client: WebClient, page: WebResponse, *, is_entry: bool) -> bool:
     """Keep the scan from the links of a device or an open control panel. Return whether the page is one."""
     is_front = is_entry and page.is_html and page.status == 200
-    # Only a server without a clock may leave out the date (RFC 9110, 6.6.1), and TLS needs a clock.
-    is_device = is_front and (("date" not in page.headers and not page.tls) or is_appliance(page))
-    if is_panel := is_device or is_control_panel(page):
+    if is_panel := (is_front and is_device(page)) or is_control_panel(page):
         client.restricted.add(page.url.path.rpartition("/")[0] + "/" if is_entry else page.url.path)
     return is_panel
 

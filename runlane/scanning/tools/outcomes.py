@@ -11,6 +11,8 @@ from runlane.core.json_values import clean_text
 MAX_REASON_LENGTH: Final = 200
 MAX_REJECTION_REASONS: Final = 10
 OTHER_REASONS: Final = "Other reasons."
+OUTSIDE_SUBJECT: Final = "The record is not about the job's target, host or service."
+"""The reason for rejecting a record that is out of scope. Any other reason means that it was unreadable."""
 
 MAX_COVERAGE_BYTES: Final = 16_384
 """The size limit of a job's report of what it scanned."""
@@ -22,6 +24,8 @@ DENIED: Final = "denied"
 """The witness of a directory that now refuses access, which is a fix whatever was in it."""
 INTERRUPTED: Final = "interrupted"
 """The coverage key of a job that ran out of time or lost responses, so that a repetition may find more."""
+COMPUTED_URLS: Final = "computed_urls"
+"""The coverage key of a site whose scripts compute URLs, which a crawl cannot follow."""
 LIBRARIES: Final = "libraries"
 """The coverage key of the versions of a crawled site's JavaScript libraries, by name."""
 FINDING_KEY_PREFIX: Final = "check "

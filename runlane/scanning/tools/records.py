@@ -50,7 +50,7 @@ _MAX_HEADER_NAME: Final = 200
 _MAX_HEADER_VALUE: Final = 4_000
 
 _SHA256: Final = re.compile(r"[0-9a-f]{64}")
-_CHECK: Final = re.compile(r"[a-z0-9][a-z0-9._:-]{0,199}")
+_CHECK: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,199}")
 _CWE: Final = re.compile(r"CWE-[0-9]{1,6}")
 _CVE: Final = re.compile(r"CVE-[0-9]{4}-[0-9]{1,19}")
 _URL_PARTS: Final = re.compile(r"([^/]*//)(?:[^/?#]*@)?([^/?#]*)(.*)", re.DOTALL)
@@ -573,15 +573,17 @@ def parse_finding_record(raw: object) -> FindingRecord:
     """Parse a scan tool's JSON record of a vulnerability.
 
     The record gives its location either as `url`, or as `host` with an optional `port` and `protocol`.
-    Invalid CVE IDs, CWE IDs and scores are dropped, and the rest of the record is kept.
+    The check's ID is stored in lower case. Invalid CVE IDs, CWE IDs and scores are dropped, and the rest
+    of the record is kept.
     """
     fields = Fields.from_raw(raw)
     check = fields.text("check", 200)
     if not _CHECK.fullmatch(check):
         raise MalformedRecord(
-            "Field 'check' must be an ID of lower-case letters, digits and the characters . _ : - that "
-            "starts with a letter or digit."
+            "Field 'check' must be an ID of letters, digits and the characters . _ : - that starts with a "
+            f"letter or digit, not {check!r:.60}."
         )
+    check = check.lower()
     sent_url = fields.excerpt("url", MAX_URL_LENGTH)
     url = parse_sent_url(sent_url) if sent_url else None
     host = url.host if url else fields.host("host")
@@ -596,7 +598,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
         ),
         check=check,
         name=fields.text("name", 500),
-        severity=RecordSeverity(fields.one_of("severity", SEVERITIES)),
+        severity=_parse_severity(fields),
         url=str(url) if url else None,
         host=host,
         port=port,
@@ -620,6 +622,11 @@ def parse_finding_record(raw: object) -> FindingRecord:
         etag=fields.excerpt("etag", 200),
         contents=fields.texts("contents", 100, MAX_CONTENTS),
     )
+
+
+def _parse_severity(fields: Fields) -> RecordSeverity:
+    text = str(fields.values.get("severity")).lower()
+    return RecordSeverity(text if text in SEVERITIES else fields.one_of("severity", SEVERITIES))
 
 
 def parse_check_record(raw: object) -> FindingRecord | UrlRecord:

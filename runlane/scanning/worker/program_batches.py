@@ -24,6 +24,7 @@ from runlane.scanning.tools.adapters.adapter import (
 )
 from runlane.scanning.tools.adapters.options import BadOption, ToolOptions, read_options
 from runlane.scanning.tools.exclusions import read_denied
+from runlane.scanning.tools.outcomes import OUTSIDE_SUBJECT
 from runlane.scanning.tools.records import describe_rejection
 from runlane.scanning.worker.address_pinning import (
     EarlyOutcome,
@@ -399,7 +400,7 @@ class SharedProcessBatch(ProgramBatch):
         if parsed is not None and parsed.key not in by_key:
             open_ids = [job_id for ids in by_key.values() for job_id in ids if self._tracker.is_open(job_id)]
             for job_id in open_ids[:1]:
-                self._tracker.reject(job_id, f"The record is about {parsed.key}, which was not requested.")
+                self._tracker.reject(job_id, OUTSIDE_SUBJECT)
         elif parsed is not None:
             for job_id in by_key[parsed.key]:
                 self._spec.on_output(job_id, line)

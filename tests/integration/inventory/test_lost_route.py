@@ -12,6 +12,7 @@ import pytest
 import pytest_asyncio
 
 from runlane.bridge.bus.audit import AuditContext
+from runlane.inventory.findings import silence
 from runlane.inventory.findings.lifecycle import FindingStatus
 from runlane.inventory.findings.triage import update_findings
 from runlane.inventory.merging.origins import Listing, record_listing
@@ -146,6 +147,46 @@ async def test_hosts_that_a_source_has_removed_still_end(
 
     assert await estate.harness.value(STATUSES) == ["closed", "closed"]
     assert await estate.harness.value(ALERTS) == 0
+
+
+def scatter(labels: str, host: Host) -> dict[str, Host]:
+    """Give each host a subnet of its own."""
+    return {label: replace(host, subnet=10 + ord(label) - ord("c")) for label in labels}
+
+
+async def list_statuses(estate: RealEstate, labels: str) -> list[str]:
+    statement = "SELECT status FROM vulnerabilities WHERE url LIKE 'http://' || $1 || '.%'"
+    return [await estate.harness.pool.fetchval(statement, label) for label in labels]
+
+
+@pytest.mark.ci
+async def test_hosts_in_different_subnets_that_fall_silent_together_end_nothing(estate: RealEstate) -> None:
+    await estate.change(scatter("cde", WEAK))
+    await scan(estate)
+    await estate.change(scatter("cde", NO_ROUTE["a"]))
+    for _ in range(4):
+        assert "mark their findings as resolved, or remove the hosts from the source" in await scan(estate)
+
+    assert await list_statuses(estate, "cde") == ["open"] * 3
+    assert await estate.harness.value(ALERTS) == 1
+
+
+async def test_turnover_ends_nothing_and_alerts_once_a_month(
+    estate: RealEstate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(silence, "MAX_TURNOVER_SHARE", 0.5)  # So that a few hosts make a large estate.
+    await estate.change(scatter("cdefghi", WEAK))
+    await scan(estate)
+    warned = []
+    for labels in ("cd", "ef", "g", "hi", "", "", ""):
+        await estate.change(scatter(labels, NO_ROUTE["a"]))
+        warned.append("fell silent" in await scan(estate))
+
+    assert warned == [True, False, False, False, False, True, False]
+    assert await estate.harness.value(ALERTS) == 2
+    assert await list_statuses(estate, "cdefghi") == [*["open"] * 4, "closed", "open", "open"]
+    await resolve_all(estate)
+    assert await list_statuses(estate, "cdefghi") == ["closed"] * 7
 
 
 async def test_each_outage_alerts_and_a_filtered_port_does_not(estate: RealEstate) -> None:

@@ -24,6 +24,8 @@ SIGNS = {
     **dict.fromkeys(list_classes()["exposed-services"], r"/tcp +open "),
     "dns-open-resolver": r"flags: qr[a-z ]* ra",
     "epmd-no-auth": "epmd_port: ",
+    "grpc-no-auth": r"grpc\.reflection\.|temporal\.api\.",
+    "mcp-no-auth": '"serverInfo"|event: endpoint',
     "ipmi-exposed": r"IPMI-\d",
     "jdwp-no-auth": "Initializing jdb",
     "ldap-cleartext": "ldap_start_tls: (Protocol error|Server is unavailable)",
@@ -134,6 +136,8 @@ def _shows_weakness(check: Check, finding: Mapping[str, Any], output: bytes) -> 
             url, int(status.split()[1]) if status else 0, headers, (), body, False, 0, None
         )
         return find_match(check.http, response) is not None
+    if check.http and check.http.detector == "openapi":  # One body runs into the next response.
+        return text.count("HTTP/1.1 200") == transcript.count("< HTTP 200")
     if check.http or check.detector == "dns":
         return _repeats_transcript(transcript, text, finding["reproduction"])
     assert not check.detector, f"Add {check.id} to SIGNS."

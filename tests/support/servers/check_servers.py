@@ -24,7 +24,7 @@ import yaml
 from benchmarks.scan.estate import start_estate
 from benchmarks.scan.hosts import CACHE, Host, prepare_namespace
 from runlane.scanning.probes import netcheck, portprobe, udpcheck, webcheck, webprobe
-from runlane.scanning.probes.job import RunJob
+from runlane.scanning.probes.job import ProbeResult, RunJob
 from tests.support.scanner.probe_servers import run_job
 from tests.support.scanner.reproduction import find_unproven
 from tests.support.servers.nginx import run_nginx
@@ -66,13 +66,14 @@ async def scan(
     direct: dict[str, Any] = {"ports": {}, "findings": [], "covered": [], "ruled_out": []}
     proxied: dict[str, Any] = {"findings": [], "covered": [], "ruled_out": []}
 
-    async def check(probe: RunJob, results: dict[str, Any] = direct, **fields: Any) -> None:
+    async def check(probe: RunJob, results: dict[str, Any] = direct, **fields: Any) -> ProbeResult:
         records, done = await run_job(
             probe, {**target, **fields}, default_logins=True, intrusive=intrusive, max_pages=10, timeout_s=300
         )
         results["findings"] += records
         results["covered"] += done.coverage.get("checks", [])
         results["covered" if probe is udpcheck.run_job else "ruled_out"] += done.coverage.get("ruled_out", [])
+        return done
 
     async def check_port(port: int) -> None:
         if (record := earlier and earlier["ports"].get(port)) is None:
@@ -84,9 +85,10 @@ async def scan(
         await check(netcheck.run_job, port=port, tls=record["tls"], service=record.get("service"))
         if record.get("service") != "http":
             return
-        await check(webcheck.run_job, port=port, tls=bool(record["tls"]), known_findings=list_known(earlier))
-        backend = f"{'https' if record['tls'] else 'http'}://{host.address}:{port}"
-        with run_proxy(backend) as proxy_port:
+        known = list_known(earlier)
+        done = await check(webcheck.run_job, port=port, tls=bool(record["tls"]), known_findings=known)
+        scheme = str(done.coverage["url"]).partition(":")[0]  # Traefik accepts TLS on its plain port.
+        with run_proxy(f"{scheme}://{host.address}:{port}") as proxy_port:
             site = {"host": PROXIED_NAME, "address": PROXY_ADDRESS, "port": proxy_port, "tls": False}
             await check(webcheck.run_job, proxied, **site, known_findings=list_known(earlier, "proxied"))
 

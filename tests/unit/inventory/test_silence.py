@@ -7,7 +7,7 @@ from uuid import UUID, uuid4
 import pytest
 
 from runlane.inventory.findings.rechecks import has_left_private_network
-from runlane.inventory.findings.silence import AddressReach, Response, find_outages, find_silent
+from runlane.inventory.findings.silence import AddressReach, Outages, Response, find_outages, find_silent
 
 NOW = datetime(2027, 1, 1, tzinfo=UTC)
 
@@ -81,7 +81,17 @@ def vanished(address: str, days: int = 1) -> AddressReach:
     return host(address, Response.VANISHED, days)
 
 
+def first_miss(address: str, days: int = 1) -> AddressReach:
+    return replace(host(address, days=days), is_first_miss=True)
+
+
+PUBLIC = ("11.0.1.1", "11.0.2.1")
 OUTAGES = {
+    "neighbor-answers": [host(ONE), host(TWO), live(NEIGHBOR)],
+    "two-subnets": [host(ONE), host(FAR), live("10.0.2.1")],
+    "public-addresses": [host(each) for each in PUBLIC],
+    "silent-and-vanished": [host(PUBLIC[0]), vanished(PUBLIC[1])],
+    "host-retested-before": [first_miss(PUBLIC[0], 5), first_miss(PUBLIC[1])],
     "subnet": [host(ONE), host(TWO), live(FAR)],
     "ipv6-subnet": [host("2001:db8::1"), host("2001:db8::1:0:2"), live("2001:db8:0:1::1")],
     "all-private-addresses": [host(ONE), host(FAR)],
@@ -95,8 +105,9 @@ OUTAGES = {
 }
 RETIREMENTS = {
     "one-host": [host(ONE)],
-    "neighbor-answers": [host(ONE), host(TWO), live(NEIGHBOR)],
-    "two-subnets": [host(ONE), host(FAR), live("10.0.2.1")],
+    "in-turn-beside-an-answer": [host(ONE, days=2), host(TWO), live(NEIGHBOR)],
+    "in-turn-in-two-subnets": [host(ONE, days=2), first_miss(FAR), live("10.0.2.1")],
+    "two-addresses-of-a-host": [replace(host(each), asset_id=UUID(int=2)) for each in PUBLIC],
     "months-apart": [host(ONE, days=60), host(TWO)],
     "no-findings": [replace(host(each), has_finding=False) for each in (ONE, TWO)],
     "names-in-turn": [vanished(ONE, 2), vanished(TWO)],
@@ -110,4 +121,41 @@ RETIREMENTS = {
 def test_part_of_a_target_is_an_outage_only_if_it_fell_silent_together(case: str) -> None:
     reaches = (OUTAGES | RETIREMENTS)[case]
 
-    assert find_outages([*reaches, live("1.2.3.4")], NOW) == set(reaches[:2] if case in OUTAGES else ())
+    found = find_outages([*reaches, live("1.2.3.4")], NOW)
+
+    assert found == Outages(major=set(reaches[:2] if case in OUTAGES else ()), minor=set())
+
+
+LARGE_ESTATE = [live(f"12.0.{number}.1") for number in range(100)]
+
+
+@pytest.mark.parametrize("response", [Response.SILENT, Response.VANISHED])
+@pytest.mark.parametrize(("count", "is_major"), [(3, False), (20, True)])
+def test_a_few_hosts_of_a_large_estate_are_a_minor_outage(
+    response: Response, count: int, is_major: bool
+) -> None:
+    lost = {host(f"11.0.{number}.1", response) for number in range(count)}
+
+    found = find_outages([*lost, *LARGE_ESTATE], NOW)
+
+    assert found == (Outages(lost, set()) if is_major else Outages(set(), lost))
+
+
+def test_a_subnet_of_a_large_estate_is_a_major_outage() -> None:
+    lost = {host("11.0.1.1"), host("11.0.1.2")}
+
+    assert find_outages([*lost, *LARGE_ESTATE], NOW).major == lost
+
+
+def test_hosts_of_an_earlier_outage_stay_together_and_take_in_no_lone_host() -> None:
+    earlier = {first_miss(PUBLIC[0], 12), first_miss(PUBLIC[1], 8)}
+
+    found = find_outages([*earlier, first_miss("11.0.3.1"), *LARGE_ESTATE], NOW, held=PUBLIC)
+
+    assert found == Outages(set(), earlier)
+
+
+def test_the_last_host_of_an_earlier_outage_ends_by_itself() -> None:
+    reaches = [first_miss(PUBLIC[0], 8), live(PUBLIC[1])]
+
+    assert find_outages(reaches, NOW, held=PUBLIC) == Outages(set(), set())

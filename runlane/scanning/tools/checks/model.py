@@ -9,7 +9,8 @@ from typing import Any, ClassVar, Final, Literal, Self, cast
 import re2
 
 MAX_EVIDENCE_LENGTH: Final = 500
-PATH_DETECTORS: Final = ("traversal", "bypass", "parameters", "copies", "scripts")
+API_DETECTORS: Final = ("openapi", "mcp")
+PATH_DETECTORS: Final = ("traversal", "bypass", "parameters", "copies", "scripts", *API_DETECTORS)
 """The web detectors that choose their own requests, and so are only for built-in checks."""
 CRAWLED: Final = ("pages", "endpoints", "redirects")
 """The `applies_to` values that use the crawl. `pages` examines its responses, `endpoints` requests its JSON
@@ -72,10 +73,10 @@ class HttpRule(_Section):
     absent: str | None = None
     detector: (
         Literal["env", "git", "listing", "headers", "password", "cookies", "mixed", "records", "tokens"]
-        | Literal["traversal", "bypass", "parameters", "copies", "scripts"]
+        | Literal["traversal", "bypass", "parameters", "copies", "scripts", "openapi", "mcp"]
         | None
     ) = None
-    """Code in `runlane.scanning.probes.web_detectors`, `proxy_paths` or `page_checks` that runs the check."""
+    """The probes' code for the check, in `web_detectors`, `proxy_paths`, `page_checks` or `api_checks`."""
     names_only: bool = False
     """Whether a site passes the check if it is requested by its IP address."""
 
@@ -122,9 +123,9 @@ class Check(_Section):
     """A request that a protected service still answers. Only then do silence and a disconnect prove a fix."""
     client: str = ""
     """The words of the usual client's command, with `{{address}}`, `{{port}}` and `{{endpoint}}`."""
-    detector: Literal["dns", "exposure", "tls", "ldap", "rsync", "shell", "smb", "ssh", "transfer"] | None = (
-        None
-    )
+    detector: (
+        Literal["dns", "exposure", "tls", "grpc", "ldap", "rsync", "shell", "smb", "ssh", "transfer"] | None
+    ) = None
     """The built-in code that runs the check, if requests and patterns cannot express it."""
     values: Sequence[str] = ("",)
     """The replacements for `{{value}}`, which are tried in order until one matches."""

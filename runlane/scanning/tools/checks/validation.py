@@ -107,6 +107,8 @@ def _find_http_problems(rule: HttpRule) -> Iterator[str]:
     for name, value in rule.headers.items():
         if not re.fullmatch("[A-Za-z0-9-]+", name) or not value.isprintable():
             yield f"http.headers: Header {name!r:.80} needs a plain name and a value on one line"
+    if rule.fallback_host is not None and not re.fullmatch("[!-~]{1,300}", rule.fallback_host):
+        yield f"http.fallback_host: Use a name such as localhost (got {rule.fallback_host!r:.80})"
     # Either could make the server read a second request, which no exclusion has seen.
     if {"transfer-encoding", "content-length"} & {name.lower() for name in rule.headers}:
         yield "http.headers: Remove Transfer-Encoding and Content-Length. Runlane sets the body's length"

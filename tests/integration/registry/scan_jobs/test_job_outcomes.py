@@ -6,7 +6,7 @@ import orjson
 import pytest
 from temporalio.testing import ActivityEnvironment
 
-from activities.results import OUTSIDE_SUBJECT, EndedBatch, FinalizeInput, ResultActivities
+from activities.results import EndedBatch, FinalizeInput, ResultActivities
 from api.worker_protocol.schemas import JobOutcomeBody
 from runlane.clients.storage import Storage
 from runlane.db.connection import Pool
@@ -18,7 +18,7 @@ from runlane.registry.scan_jobs.staging import ResultSubmission
 from runlane.scanning.probes.job import ProbeResult
 from runlane.scanning.protocol import ClaimedJob
 from runlane.scanning.tools import Category
-from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.outcomes import OUTSIDE_SUBJECT, JobReason
 from runlane.scanning.worker.lines import DoneLine, parse_line
 from runlane.scanning.worker.spool import BatchIdentity, pack_results
 from runlane.scanning.worker.tracker import ProbeTracker

@@ -257,6 +257,21 @@ etcd:
     post user/add '{"name": "root", "password": "$PASSWORD"}' &&
       post user/grant '{"user": "root", "role": "root"}' «¦&& post enable {}»
 
+FastAPI:
+  needs: sh
+  ports: [18431]
+  weak: [openapi-no-auth]
+  run: $PYTHON -m uvicorn shop:app --host $ADDRESS --port 18431
+  files:
+    shop.py: |
+      from fastapi import APIRouter, Depends, FastAPI
+      from fastapi.security import HTTPBearer
+      app, orders = FastAPI(), APIRouter(dependencies=[«¦Depends(HTTPBearer())»])
+      app.get("/health")(lambda: {"ok": True})
+      orders.get("/orders", name="orders")(lambda limit=10: [{"id": 1}])
+      orders.delete("/orders/{id}")(lambda id: None)
+      app.include_router(orders)
+
 Flower:
   needs: celery
   ports: [5555]
@@ -299,6 +314,30 @@ GNU telnetd:
         server = /usr/sbin/telnetd
         «server_args = -E /bin/bash¦»
       }
+
+grpcio:
+  extra: true
+  needs: grpc-python
+  ports: [18432, 18433]
+  weak: [grpc-no-auth]
+  run: >-
+    openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=$ADDRESS -addext subjectAltName=IP:$ADDRESS -days 90
+    -keyout key -out certificate && grpc-python server.py
+  always: [tls-self-signed]
+  files:
+    server.py: |
+      from concurrent.futures import ThreadPoolExecutor
+      import grpc
+      from grpc_reflection.v1alpha import reflection
+      class Login(grpc.ServerInterceptor):
+          def intercept_service(self, continuation, details):
+              return grpc.stream_stream_rpc_method_handler(lambda _, call: call.abort(grpc.StatusCode.UNAUTHENTICATED, ""))
+      server = grpc.server(ThreadPoolExecutor(), interceptors=[«¦Login()»])
+      reflection.enable_server_reflection(["shop.Orders", reflection.SERVICE_NAME], server)
+      server.add_insecure_port("$ADDRESS:18432")
+      server.add_secure_port("$ADDRESS:18433", grpc.ssl_server_credentials([(open("key", "rb").read(), open("certificate", "rb").read())]))
+      server.start()
+      server.wait_for_termination()
 
 HAProxy:
   needs: haproxy
@@ -391,6 +430,23 @@ Mailpit:
   ports: [8025]
   weak: [mail-catcher-no-auth]
   run: «¦MP_UI_AUTH=ops:$PASSWORD» mailpit --database mail.db
+
+MCP Python SDK:
+  needs: sh
+  ports: [18434, 18435]
+  weak: [mcp-no-auth]
+  run: $PYTHON tools.py streamable-http 18434 & $PYTHON tools.py sse 18435
+  files:
+    tools.py: |
+      import sys
+      from mcp.server.auth.settings import AuthSettings
+      from mcp.server.mcpserver import MCPServer
+      class Nobody:
+          async def verify_token(self, token): return None
+      login = {"token_verifier": Nobody(), "auth": AuthSettings(issuer_url="https://id.test", resource_server_url=None)}
+      server = MCPServer("shop", «¦**login»)
+      server.tool(name="refund")(lambda: sys.exit("A tool was called."))
+      server.run(sys.argv[1], host="$ADDRESS", port=int(sys.argv[2]))
 
 Meilisearch:
   needs: meilisearch
@@ -710,6 +766,16 @@ PHP-FPM:
       pm = static
       pm.max_children = 4
       «¦listen.allowed_clients = 192.0.2.1»
+
+Prefect:
+  extra: true
+  needs: prefect
+  ports: [4200]
+  weak: [openapi-no-auth]
+  run: >-
+    PREFECT_SERVER_ANALYTICS_ENABLED=false PREFECT_UI_STATIC_DIRECTORY=$DIR/ui «¦PREFECT_SERVER_API_AUTH_STRING=ops:$PASSWORD»
+    prefect server start --host $ADDRESS --no-services
+  ready: curl -sf $ADDRESS:4200/api/health
 
 Prometheus, under a path:
   needs: prometheus
@@ -1144,9 +1210,9 @@ sqlite-web:
 Temporal:
   extra: true
   needs: temporal
-  ports: [8233]
-  always: [temporal-no-auth]
-  run: temporal server start-dev --ui-ip $ADDRESS
+  ports: [7233, 8233]
+  always: [grpc-no-auth, temporal-no-auth]
+  run: temporal server start-dev --ip $ADDRESS
   ready: curl -sf $ADDRESS:8233/api/v1/namespaces
 
 TensorBoard:

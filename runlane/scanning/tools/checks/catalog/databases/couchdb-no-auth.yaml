@@ -11,5 +11,5 @@ tested_with: CouchDB
 http:
   paths: [/_all_dbs]
   product: couchdb
-  match_headers: 'server: CouchDB'
+  match_headers: 'server: CouchDB|x-couch'
   match: ['^\[']

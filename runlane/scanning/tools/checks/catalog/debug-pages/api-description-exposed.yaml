@@ -12,5 +12,7 @@ references: ['https://owasp.org/API-Security/editions/2023/en/0xa9-improper-inve
 http:
   paths: [/openapi.json, /swagger.json, /v3/api-docs, /swagger/v1/swagger.json]
   product: 'swagger|openapi|redoc\b|uvicorn'
-  format: json
-  match: ['"(openapi|swagger)"\s*:\s*"\d', '"paths"\s*:']
+  format: file
+  match:
+    - '"(openapi|swagger)"\s*:\s*"\d|(?m)^(openapi|swagger): *\W?\d'
+    - '"paths"\s*:|(?m)^paths:'

@@ -11,5 +11,5 @@ values: ['user:123']
 tested_with: Supervisor
 http:
   paths: [/]
-  product: 'server: Medusa'
+  product: 'server: Medusa|realm="default".*<title>Error response'
   match: ['Supervisor Status']
