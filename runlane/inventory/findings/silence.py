@@ -5,8 +5,8 @@ One silent host may have been switched off. If several known addresses are all s
 scanner has lost its route. `find_silent` judges whole targets and networks. `find_outages` judges their
 parts: the addresses of one subnet, and the hosts that fell silent in one scan, wherever they are.
 
-A large estate retires a few hosts before every scan. Nothing tells those from a changed firewall rule, so their
-findings stay open too, but they are announced only every `TURNOVER_ALERT_INTERVAL`.
+A large estate retires a few hosts before every scan. Nothing tells those from a changed firewall rule, so
+their findings stay open too, but they are announced only every `TURNOVER_ALERT_INTERVAL`.
 
 Source: `docs/concepts/inventory.md`, "When nothing answers".
 """

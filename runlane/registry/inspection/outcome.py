@@ -474,7 +474,7 @@ def summarize_error(error: str) -> str:
 
 
 async def describe_coverage(conn: Connection, workspace_id: UUID, run_id: UUID) -> list[str]:
-    """Return sentences about the limits of a whole run: its ports, and the scripts that it could not follow."""
+    """Return sentences about a whole run's limits: its ports, and the scripts that it could not follow."""
     if (saved := await conn.fetchval(f"SELECT port_scan {_SAVED}", workspace_id, run_id)) is not None:
         return list(saved)
     ports, filtered = set[int](), set[str]()

@@ -341,9 +341,10 @@ class ApiChecks:
         # A web server's own 403 page may as well be a ban of the scanner.
         if _asks_for_login(response) and not (response.status == 403 and response.is_html):
             self._pass(check, url, is_verified=True)
-        elif response.status in (403, 404, 410) or self._is_catch_all(response):
-            if await self._site.is_conclusive(response):
-                self._pass(check, url, is_verified=False)
+            return
+        is_gone = response.status in (403, 404, 410) or self._is_catch_all(response)
+        if is_gone and await self._site.is_conclusive(response):
+            self._pass(check, url, is_verified=False)
 
     def _pass(self, check: Check, url: Url, *, is_verified: bool) -> None:
         self._site.results[check, url] = False

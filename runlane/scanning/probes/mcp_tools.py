@@ -34,7 +34,8 @@ _SESSIONLESS_META: Final = {
 }
 _POST_HEADERS: Final = {"Content-Type": "application/json", "Accept": "application/json, text/event-stream"}
 _EVENT_END: Final = re.compile(rb"\r?\n\r?\n")
-_PROTOCOL_WORDS: Final = re.compile(rb'(?i)"jsonrpc"|mcp-session|text/event-stream|session[ _-]?id')
+_PROTOCOL_WORDS: Final = re.compile(rb'(?i)"jsonrpc"|mcp-session')
+_TRANSPORT_WORDS: Final = re.compile(rb"(?i)text/event-stream|session[ _-]?id")
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,11 +66,18 @@ def may_be_endpoint(response: WebResponse, missing: WebResponse | None) -> bool:
 
     Only then is a POST harmless. A file store or a message broker would keep its body under any path.
     """
-    if not response.is_html and response.status != 404 and _PROTOCOL_WORDS.search(response.body, 0, 1_024):
-        return response.status >= 400 or b'"jsonrpc"' in response.body
+    start = b"" if response.is_html else response.body[:1_024]
+    if _PROTOCOL_WORDS.search(start):
+        return response.status != 404
+    # Without the protocol's own words, any URL that takes only POST would look alike, and may be an action.
+    is_named = "mcp" in response.url.path.lower()
+    if is_named and response.status in (400, 405, 406) and _TRANSPORT_WORDS.search(start):
+        return True
     if missing is None or (missing.status, missing.content_type) == (response.status, response.content_type):
         return False
-    return response.is_event_stream or response.status in (400, 405, 406)
+    if response.is_event_stream:
+        return is_named or response.url.path.rstrip("/").endswith("sse")
+    return is_named and response.status in (400, 405, 406)
 
 
 async def list_over_http(client: WebClient, url: Url, headers: Mapping[str, str]) -> Listing:

@@ -122,3 +122,31 @@ async def test_debug_mode_includes_only_its_own_tracebacks(
     merge_harness: MergeHarness, found: tuple[str, ...], evidence: str, count: int
 ) -> None:
     assert await scan(merge_harness, *found, evidence=evidence) == ["vulnerability.detected"] * count
+
+
+TREE = [f"directory-listing {path}" for path in ("app/a/b/", "app/", "app/a/", "app/c/")]
+
+
+async def test_listed_tree_is_one_finding_at_its_top(merge_harness: MergeHarness) -> None:
+    await scan(merge_harness, TREE[0])
+
+    events = await scan(merge_harness, *TREE, "directory-listing apps/", "exposed-sql-dump app/a/db.sql")
+
+    assert events == ["vulnerability.closed", *["vulnerability.detected"] * 3]
+    paths = {row["url"].removeprefix(ORIGIN) for row in await merge_harness.rows(UNENDED)}
+    assert paths == {"app/", "apps/", "app/a/db.sql"}
+    assert await scan(merge_harness, TREE[0]) == ["vulnerability.reopened"]
+
+
+async def test_check_id_in_any_case_is_one_finding_that_its_fix_resolves(merge_harness: MergeHarness) -> None:
+    assert await scan(merge_harness, "CVE-2021-41773 a", severity="CRITICAL") == ["vulnerability.detected"]
+    row = await merge_harness.row(UNENDED)
+    assert (row["check_id"], row["severity"]) == ("cve-2021-41773", "critical")
+
+    coverage = {"url": ORIGIN, "checks": ["CVE-2021-41773"], "verified": ["CVE-2021-41773"]}
+    for _ in range(2):
+        merge_harness.run_id = await merge_harness.add_run()
+        job = merge_harness.job(Category.VULNERABILITIES, minute=merge_harness.number, coverage=coverage)
+        await merge_harness.merge(Category.VULNERABILITIES, job)
+
+    assert not await merge_harness.rows(UNENDED)

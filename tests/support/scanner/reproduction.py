@@ -137,7 +137,7 @@ def _shows_weakness(check: Check, finding: Mapping[str, Any], output: bytes) -> 
         )
         return find_match(check.http, response) is not None
     if check.http and check.http.detector == "openapi":  # One body runs into the next response.
-        return text.count("HTTP/1.1 200") == transcript.count("< HTTP 200")
+        return text.count("HTTP/1.1 200") == str(transcript).count("< HTTP 200")
     if check.http or check.detector == "dns":
         return _repeats_transcript(transcript, text, finding["reproduction"])
     assert not check.detector, f"Add {check.id} to SIGNS."

@@ -41,21 +41,32 @@ START_TIMEOUT_S = 240
 PROXY_ADDRESS = "127.21.0.1"
 PROXIED_NAME = "app.corp.test"
 PROXY_SITES = """
+ssl_certificate certificate; ssl_certificate_key key;
 server {{ listen {listen} default_server; server_name www.corp.test; return 302 https://www.corp.test/; }}
 server {{
   listen {listen}; server_name {name};
   location / {{
-    proxy_pass {backend}; proxy_http_version 1.1; proxy_buffering off;
+    proxy_pass {backend}; proxy_http_version 1.1; proxy_buffering off; proxy_set_header Host {host_header};
     proxy_ssl_protocols TLSv1 TLSv1.1 TLSv1.2 TLSv1.3; proxy_ssl_ciphers DEFAULT:@SECLEVEL=0;
   }}
 }}
 """
 """A reverse proxy whose default site is not the scanned one."""
+_MAKE_CERTIFICATE = (
+    "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=proxy "
+    "-keyout key -out certificate"
+)
 _PROXY_PORTS = count(31_100)
 
 
 async def scan(
-    host: Host, ports: Iterable[int], earlier: Any = None, *, has_udp: bool = True, intrusive: bool = False
+    host: Host,
+    ports: Iterable[int],
+    earlier: Any = None,
+    *,
+    has_udp: bool = True,
+    intrusive: bool = False,
+    proxy_host: str = "$proxy_host",
 ) -> dict[str, Any]:
     """Return the host's `ports` and `findings`, and the IDs of the conclusive checks as `covered`.
 
@@ -88,8 +99,13 @@ async def scan(
         known = list_known(earlier)
         done = await check(webcheck.run_job, port=port, tls=bool(record["tls"]), known_findings=known)
         scheme = str(done.coverage["url"]).partition(":")[0]  # Traefik accepts TLS on its plain port.
-        with run_proxy(f"{scheme}://{host.address}:{port}") as proxy_port:
-            site = {"host": PROXIED_NAME, "address": PROXY_ADDRESS, "port": proxy_port, "tls": False}
+        with run_proxy(f"{scheme}://{host.address}:{port}", proxy_host) as proxy_port:
+            site = {
+                "host": PROXIED_NAME,
+                "address": PROXY_ADDRESS,
+                "port": proxy_port,
+                "tls": scheme == "https",
+            }
             await check(webcheck.run_job, proxied, **site, known_findings=list_known(earlier, "proxied"))
 
     target = {"host": host.name, "address": host.address}
@@ -104,12 +120,14 @@ def list_known(earlier: Any, part: str | None = None) -> list[str]:
 
 
 @contextmanager
-def run_proxy(backend: str) -> Iterator[int]:
+def run_proxy(backend: str, host_header: str) -> Iterator[int]:
     """Serve `backend` as `PROXIED_NAME` on a port that suggests no product, and yield that port."""
     port = next(_PROXY_PORTS)
-    sites = PROXY_SITES.format(listen=f"{PROXY_ADDRESS}:{port}", name=PROXIED_NAME, backend=backend)
+    listen = f"{PROXY_ADDRESS}:{port}{' ssl' if backend.startswith('https:') else ''}"
+    sites = PROXY_SITES.format(listen=listen, name=PROXIED_NAME, backend=backend, host_header=host_header)
     folder = FOLDER / f"proxy-{port}"
     folder.mkdir()
+    subprocess.run(_MAKE_CERTIFICATE.split(), cwd=folder, check=True, capture_output=True)
     with run_nginx(folder, sites):
         yield port
 
@@ -146,7 +164,8 @@ def scan_server(server: dict[str, Any]) -> list[Any]:
     for address in (f"{network}.10", f"{network}.110")[: 1 + ("weak" in server)]:
         host = Host(address, address, FOLDER / address, is_weak=not results)
         start(host, server)
-        options = {"has_udp": "udp" in server, "intrusive": "intrusive" in server}
+        options: dict[str, Any] = {"has_udp": "udp" in server, "intrusive": "intrusive" in server}
+        options["proxy_host"] = server.get("proxy_host", "$proxy_host")
         results.append(asyncio.run(scan(host, server.get("ports", ()), *results, **options)))
         with suppress(ProcessLookupError, ChildProcessError):
             while True:

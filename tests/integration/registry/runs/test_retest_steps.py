@@ -181,3 +181,20 @@ async def test_step_does_not_repeat_an_intrusive_scan(flow: Flow, finding: str) 
     status, text = await look_again(flow)
     assert (status, "runs:intrusive" in text) == ("failed", True), text
     assert not await list_retests(flow)
+
+
+async def test_approval_shows_its_finding_as_it_is_now(flow: Flow, finding: str) -> None:
+    run_input = {"asset_id": str(uuid4()), "vulnerability_id": finding, "host": "a.lab.test"}
+    flow.id = await flow.runs.start({"consent": {"run": "approval"}}, input=run_input)
+    await flow.advance()
+    http, summaries = flow.runs.caller.http, []
+
+    for status in ("confirmed", "false_positive"):
+        (await http.post(f"/v1/findings/{finding}/triage", json={"status": status})).raise_for_status()
+        [shown] = (await http.get(f"/v1/runs/{flow.id}/steps/consent/approval")).json()["findings"]
+        assert (shown["id"], shown["status"]) == (finding, status)
+        summaries.append(shown["summary"].partition(" at ")[2])
+
+    url = "http://a.lab.test:81/"
+    assert summaries == [f"{url} is confirmed", f"{url} is no longer open (false positive)"]
+    assert (await flow.runs.get(flow.id))["status"] == "running"

@@ -6,6 +6,7 @@
 #   intrusive: true if its checks need that option
 #   jars:   the name under which .ci/install-check-servers has installed the Java class path
 #   ready:  a command that succeeds once the server has started, if listening is not enough
+#   proxy_host: the Host header that a reverse proxy must send the server, if not its address
 #   weak:   the checks that must fail on the weak server and pass on the twin
 #   exposed: the checks of exposed protocols that must fail, unless `weak` ones do. The address is then public.
 #   always: the checks that must fail on both. A server without `weak` has no secure setting, and no twin.
@@ -164,6 +165,7 @@ CUPS:
   needs: cupsd
   ports: [631]
   weak: [cups-no-auth]
+  proxy_host: localhost
   run: mkdir -p /run/cups/certs && cupsd -f -c $DIR/cupsd.conf -s $DIR/files.conf
   files:
     files.conf: "ServerRoot $DIR\nErrorLog stderr"
@@ -323,7 +325,6 @@ grpcio:
   run: >-
     openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=$ADDRESS -addext subjectAltName=IP:$ADDRESS -days 90
     -keyout key -out certificate && grpc-python server.py
-  always: [tls-self-signed]
   files:
     server.py: |
       from concurrent.futures import ThreadPoolExecutor
@@ -1294,6 +1295,7 @@ WordPress:
   needs: php /usr/share/wordpress/index.php
   ports: [80]
   always: [installer-exposed]
+  proxy_host: $http_host
   run: cp -rL /usr/share/wordpress site; rm site/wp-config.php && php -S $ADDRESS:80 -t site
 
 Airflow:

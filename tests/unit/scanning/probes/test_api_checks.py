@@ -19,8 +19,8 @@ from runlane.scanning.tools.urls import parse_url
 from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http
 
 CHECK = "openapi-no-auth"
-LOGIN = [{"bearer": []}]
-ORDERS = {"/orders": {"get": {}, "post": {}}, "/orders/{id}": {"get": {}, "delete": {}}}
+LOGIN: list[object] = [{"bearer": []}]
+ORDERS: dict[str, object] = {"/orders": {"get": {}, "post": {}}, "/orders/{id}": {"get": {}, "delete": {}}}
 MISSING = Reply(b"Not found", 404)
 
 
@@ -142,7 +142,7 @@ async def test_an_outage_is_no_fix() -> None:
     assert (done.coverage["verified"], len(done.coverage["inconclusive"])) == ([], 1)
 
 
-PUBLIC = {
+PUBLIC: dict[str, dict[str, object]] = {
     "read-only": {"/orders": {"get": {}}},
     "search-by-post": {"/orders": {"get": {}}, "/search": {"post": {}}},
     "only-health": {"/health": {"get": {}}, "/v1/version": {"get": {}}, "/jobs": {"post": {}}},
@@ -180,7 +180,9 @@ async def test_only_five_harmless_reads_are_requested() -> None:
         "/relay/1/2": {},
     }
     reads = [f"/shop/{name}s" for name in "abcdefg"]
-    paths = {path: {"get": each, "put": {}} for path, each in (avoided | dict.fromkeys(reads, {})).items()}
+    paths = {
+        path: {"get": each, "put": {}} for path, each in (avoided | {path: {} for path in reads}).items()
+    }
     document = describe(paths, components={"parameters": {"q": {"in": "query", "required": True}}})
 
     _, _, requested = await scan({"/openapi.json": as_json(document)} | dict.fromkeys(paths, as_json([])))
@@ -242,7 +244,7 @@ async def test_an_ordinary_site_gets_few_more_requests() -> None:
 
 
 def test_deeply_nested_yaml_is_refused() -> None:
-    body = b"openapi: 3.0.0\npaths: " + b"[" * 100_000
+    body = b"openapi: 3.0.0\npaths: " + b"[" * 200 + b"]" * 200
 
     with pytest.raises(ValueError, match="levels deep"):
         openapi.read_document(WebResponse(parse_url("http://a.test/"), 200, {}, (), body, False, 0, None))
@@ -328,6 +330,17 @@ async def test_other_servers_get_no_post(reply: Reply) -> None:
         )
 
     assert "/mcp" in web.targets
+    assert not any("content-length" in map(str.lower, each.headers) for each in web.requests)
+
+
+async def test_a_start_url_that_takes_only_post_gets_none() -> None:
+    async with serve_http(lambda each: Reply(status=405) if each.target == "/deploy" else MISSING) as web:
+        target, start_urls = (
+            {"host": web.host, "port": web.port, "tls": False},
+            [f"http://{web.host}:{web.port}/deploy"],
+        )
+        await run_job(webcheck.run_job, target, only=["mcp-no-auth"], start_urls=start_urls)
+
     assert not any("content-length" in map(str.lower, each.headers) for each in web.requests)
 
 

@@ -2,7 +2,7 @@
 
 The seed and the number of inputs are fixed, so a run fails only after a change of the code. To search
 further, set FUZZ_SEED or FUZZ_SCALE. `server_replies.json` holds, in base64, what Samba, rsync, OpenLDAP,
-OpenSSH, BusyBox, OpenSSL, NSD, memcached and Mosquitto answered to the probes.
+OpenSSH, BusyBox, OpenSSL, NSD, memcached, Mosquitto and grpcio answered to the probes.
 """
 
 import asyncio
@@ -38,6 +38,8 @@ from runlane.scanning.probes import (
     handshakes,
     identification,
     mail_policies,
+    mcp_tools,
+    openapi,
     proxy,
     web_witness,
     webcrawl,
@@ -125,7 +127,7 @@ NOT_PARSERS = {
     # These only pass what they receive to the fuzzed modules, to RE2 or to the browser.
     *("dnsprobe", "netcheck", "nmap_scripts", "port_discovery", "portprobe", "screenshot", "udpcheck", "web"),
     *("dnscheck", "network_checks", "proxy_paths", "redirects", "webcheck", "webprobe", "wildcards"),
-    *("web_rechecks", "web_site", "zone_transfers"),
+    *("api_checks", "web_rechecks", "web_site", "zone_transfers"),
 }
 
 
@@ -163,6 +165,7 @@ class Replay:
     """A service, connection and rate limit in one, which answers each connection and request from a list."""
 
     address, port, uses_tls = "127.0.0.1", 1, False
+    host, timeout_s = "a.test", 60
     endpoint, prove = Endpoint("a.test", address, port), TcpService.prove
 
     def __init__(self, replies: Sequence[bytes]) -> None:
@@ -171,13 +174,16 @@ class Replay:
         self.write(b"")
 
     @asynccontextmanager
-    async def connect(self: Any) -> AsyncIterator[Channel]:
+    async def connect(self: Any, alpn: str | None = None) -> AsyncIterator[Channel]:
         yield Channel(self, self, self, 60)
         self.write(b"")
 
     def write(self, _: bytes) -> None:
         stream = open_stream(next(self._replies, b""))
         self.read, self.readexactly = stream.read, stream.readexactly
+
+    def get_extra_info(self, _: str) -> None:
+        return None
 
     def is_closing(self) -> bool:
         return False
@@ -193,6 +199,33 @@ def detector(name: str) -> Callable[..., Awaitable[None]]:
             orjson.dumps(await DETECTORS[name](service))
 
     return converse
+
+
+async def read_api_description(body: bytes) -> None:
+    headers = {"content-type": "text/event-stream"}
+    response = WebResponse(parse_url("http://app.test/api/"), 200, headers, (), body, False, 1, None)
+    urls: list[Any] = list(openapi.list_named_documents(response))
+    document = None
+    with suppress(ValueError):  # It is beyond a limit.
+        document = openapi.read_document(response)
+    if document:
+        urls += (
+            document.locate(base, each) for base in document.base_paths for each in document.select_reads()
+        )
+    assert all(url is None or url.origin == response.url.origin for url in urls)
+    listing = mcp_tools.Listing([response], mcp_tools._find_reply(response, {"id": 2}))
+    orjson.dumps([listing.tools, listing.is_read_only])
+
+
+API_SAMPLES = (
+    b'{"openapi":"3.0.0","servers":[{"url":"//a/{v}","variables":{"v":{"default":1}}}],"security":[{"a":[]}],'
+    b'"paths":{"/a":{"parameters":[{"$ref":"#/p/0"}],"put":{}},"/b":{"get":{"summary":"List"}}}}',
+    b"swagger: '2.0'\nbasePath: /v1\npaths:\n  /a: &a\n"
+    b"    get: {parameters: [{in: query}]}\n    post:\n  /b: *a\n",
+    b'<redoc spec-url="../openapi.json"></redoc><script src="swagger-ui-init.js"></script>',
+    b'event: message\r\ndata: {"id":2,"result":'
+    b'{"tools":[{"name":"a","annotations":{"readOnlyHint":true}}]}}\n\n',
+)
 
 
 async def read_greeting(data: bytes) -> None:
@@ -380,6 +413,7 @@ class Target:
 
 TARGETS = {
     **{name: Target(detector(name), [REPLIES[name]], 1_500) for name in DETECTORS},
+    "api": Target(read_api_description, [[each] for each in API_SAMPLES], 3_000),
     "greeting": Target(read_greeting, [[each] for each in GREETINGS], 200),
     "tls": Target(read_handshake, [REPLIES["tls"]], 4_000),
     "axfr": Target(read_transfer, [REPLIES["axfr"]], 1_000),

@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from runlane.scanning.probes import script_links, webcheck
+from runlane.scanning.probes import script_links, webcheck, webcrawl
 from runlane.scanning.probes.job import Omissions, ProbeResult
 from runlane.scanning.probes.responses import WebResponse
 from runlane.scanning.tools.build_hashes import mask_build_hash
+from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.urls import parse_url
 from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http
 
@@ -91,10 +92,13 @@ def test_url_is_read_from_a_script(source: str, path: str) -> None:
         ('fetch("/api/a");fetch(link.href,o)', False),
     ],
 )
-def test_computed_url_is_a_gap(source: str, is_computed: bool) -> None:
-    read(source, omissions := Omissions())
+async def test_computed_url_is_a_limit_and_no_gap(source: str, is_computed: bool) -> None:
+    async with serve_http(serve_files({"/": page(f"<script>{source}</script>")})) as web:
+        target = {"host": web.host, "port": web.port, "tls": False}
+        _, done = await run_job(webcrawl.run_job, target)
 
-    assert ("API was not fully explored" in str(omissions.annotate(ProbeResult()).error)) is is_computed
+    assert ("computed_urls" in done.coverage) is is_computed
+    assert done.reason is not JobReason.INCOMPLETE
 
 
 def test_reference_limit_is_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:

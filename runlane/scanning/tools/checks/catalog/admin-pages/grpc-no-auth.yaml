@@ -5,8 +5,8 @@ description: >-
   A gRPC server lists its services for anyone. None of their methods was called, so the methods may still be
   protected.
 remediation: >-
-  Require a token or a client certificate for every call, including reflection, or bind the server to a private
-  address. Turning off reflection alone protects nothing.
+  Answer `UNAUTHENTICATED` to every call without a token, including reflection, or require a client certificate.
+  Turning off reflection alone protects nothing.
 cwe: [CWE-306]
 references: ['https://grpc.io/docs/guides/auth/', 'https://grpc.io/docs/guides/reflection/']
 services: [grpc, http, http2]

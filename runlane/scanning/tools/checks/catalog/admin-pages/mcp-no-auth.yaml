@@ -4,7 +4,7 @@ severity: high
 description: >-
   A Model Context Protocol server lists its tools for anyone. No tool was called, so the calls may still be
   protected. The severity is `info` if every tool declares that it only reads.
-remediation: Require OAuth or a bearer token for the endpoint, or bind the server to loopback.
+remediation: Answer `401` to requests without a valid bearer token, or bind the server to `127.0.0.1`.
 cwe: [CWE-306]
 references: ['https://modelcontextprotocol.io/specification/2025-06-18/basic/authorization']
 tested_with: MCP Python SDK
