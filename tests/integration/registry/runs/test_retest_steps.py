@@ -190,7 +190,8 @@ async def test_approval_shows_its_finding_as_it_is_now(flow: Flow, finding: str)
     http, summaries = flow.runs.caller.http, []
 
     for status in ("confirmed", "false_positive"):
-        (await http.post(f"/v1/findings/{finding}/triage", json={"status": status})).raise_for_status()
+        decision = {"status": status, "reason": "Checked by hand"}
+        (await http.post(f"/v1/findings/{finding}/triage", json=decision)).raise_for_status()
         [shown] = (await http.get(f"/v1/runs/{flow.id}/steps/consent/approval")).json()["findings"]
         assert (shown["id"], shown["status"]) == (finding, status)
         summaries.append(shown["summary"].partition(" at ")[2])

@@ -342,6 +342,19 @@ async def test_report_counts_the_ports_that_jobs_have_covered(merge_harness: Mer
     assert report.coverage[0] == "TCP ports scanned: 4,095 of 65,535."
 
 
+@pytest.mark.breaks_invariants  # The attempts have no worker.
+async def test_report_says_once_that_scripts_compute_urls(merge_harness: MergeHarness) -> None:
+    site = merge_harness
+    await site.add_asset("www.lab.test", ADDRESS)
+    for job in await start(site, ports="1-10000"):
+        await site.pool.execute(COVER, job["id"], {"computed_urls": True})
+
+    async with site.pool.acquire() as conn:
+        report = await build_report(conn, site.workspace_id, InventoryFilter(run_id=site.run_id))
+
+    assert sum("scripts compute URLs" in each for each in report.coverage) == 1
+
+
 async def test_later_steps_use_the_identified_protocol(merge_harness: MergeHarness) -> None:
     redis = WEB | {"port": 1, "service": "redis", "product": "Redis"}
     await merge_harness.merge(

@@ -4,6 +4,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -13,10 +14,10 @@ import yaml
 from mcp.server.mcpserver import MCPServer
 from mcp_types import ToolAnnotations
 
-from runlane.scanning.probes import netcheck, openapi, webcheck
+from runlane.scanning.probes import netcheck, openapi, portprobe, webcheck
 from runlane.scanning.probes.responses import WebResponse
 from runlane.scanning.tools.urls import parse_url
-from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http
+from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http, server_context
 
 CHECK = "openapi-no-auth"
 LOGIN: list[object] = [{"bearer": []}]
@@ -403,3 +404,17 @@ async def test_turning_off_reflection_is_no_verified_fix() -> None:
 
     assert (records, done.coverage["verified"]) == ([], [])
     assert "Check it by hand" in str(done.error)
+
+
+@pytest.mark.parametrize("wants_certificate", [False, True])
+async def test_grpc_over_tls_is_found_unless_it_wants_a_certificate(
+    tmp_path: Path, wants_certificate: bool
+) -> None:
+    server_context(tmp_path)
+    pem = (tmp_path / "app.test.pem").read_bytes()
+    credentials = grpc.ssl_server_credentials([(pem, pem)], pem, require_client_auth=wants_certificate)
+    async with serve_grpc("v1", [b"shop.Orders"], credentials) as (target, _):
+        [port], _ = await run_job(portprobe.run_job, {"host": target["host"]}, ports=target["port"])
+        records, _ = await run_job(netcheck.run_job, target | {"service": port.get("service")})
+
+    assert ("grpc-no-auth" in [each["check"] for each in records]) is not wants_certificate
