@@ -106,9 +106,18 @@ class ApiChecks:
                     if (check, url) not in site.results and not self._has_product_finding(check, url.path):
                         site.client.robots.release(url)
                         await (self._recheck_operation if is_openapi else self._try_endpoint)(check, url)
-                if site.is_reachable and not site.unanswered & self._requested:
+                if await self._is_conclusive(check):
                     site.covered.add(check.id)
         return {text for key, text in self._earlier.items() if site.results.get(key) is None}
+
+    async def _is_conclusive(self, check: Check) -> bool:
+        """Return whether a check has decided about a URL, or has searched a site that was not blocked."""
+        site, front = self._site, self._site.witnesses["/"].front
+        if any(each is check and matched is not None for (each, _), matched in site.results.items()):
+            return True
+        if front is None or site.unanswered & self._requested:
+            return False
+        return await site.is_conclusive(front.response)
 
     def _may_ask(self, check: Check, directory: str, witness: Witness) -> bool:
         if self._site.has_moved or witness.only_redirects_to_https or not witness.missing:
@@ -165,9 +174,13 @@ class ApiChecks:
         site = self._site
         if front := site.applications[directory].front:
             self.add(front.response)
+        denials = 0
         for url in self._list_places(directory):
             if (response := await self._get_document(url)) is None:
                 continue
+            denials = denials + 1 if response.status == 401 else 0
+            if denials == len(_COMMON_PLACES):  # The application wants a login for any unknown path.
+                return
             if not openapi.may_be_document(response):
                 self.add(response)
                 continue

@@ -137,6 +137,13 @@ async def test_hiding_the_document_is_no_fix() -> None:
     assert [each["check"] for each in findings] == [CHECK]
 
 
+@pytest.mark.parametrize("status", [403, 503])
+async def test_a_blocked_site_does_not_count_as_checked(status: int) -> None:
+    _, done, _ = await scan({}, page("<title>Sorry</title>", status=status), only=[CHECK, "mcp-no-auth"])
+
+    assert (done.complete, done.coverage["checks"]) == (False, [])
+
+
 async def test_an_outage_is_no_fix() -> None:
     _, done, _ = await scan({"/openapi.json": DOCUMENT, "/orders": as_json({}, 502)}, earlier="/orders")
 
