@@ -26,7 +26,7 @@ from runlane.core.names import is_uuid
 from runlane.core.redaction.scrub import scrub, scrub_excerpt
 from runlane.db.connection import Connection
 from runlane.inventory.findings.locations import affected_sql
-from runlane.registry.runs.approvals import get_approval
+from runlane.registry.inspection.approval_details import get_approval_detail
 from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH
 
 _PLACES: Final = affected_sql("r")
@@ -111,7 +111,7 @@ async def describe_events(
 async def _load_approval(conn: Connection, event: EventSummary) -> dict[str, object]:
     ref = StepIdentity(event.workspace_id, UUID(str(event.data["run_id"])), str(event.data["step_id"]))
     try:
-        approval = await get_approval(conn, ref, with_findings=True)
+        approval = await get_approval_detail(conn, ref, with_findings=True)
     except Refused:  # Retention has deleted the run or its steps.
         return {}
     return {
