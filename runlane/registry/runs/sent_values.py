@@ -131,7 +131,8 @@ async def fit_unread(conn: Connection, run: LockedRun, definition: Definition) -
             except Misfit as misfit:
                 detail = f"The new version cannot receive the unread value {key!r} of step '{step_id}'."
                 raise Invalid(f"{detail} {misfit}", code="step.value") from None
-            if list_schema_errors(new[step_id]["config"].get("schema", {}), as_plain_json(value), "value"):
+            schema = new[step_id].get("config", {}).get("schema", {})
+            if list_schema_errors(schema, as_plain_json(value), "value"):
                 changes.append((value_id, keep_floats(encode_json(add_tags(fitted)))))
         return changes
 

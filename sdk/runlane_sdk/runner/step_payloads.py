@@ -258,7 +258,14 @@ class _Arguments:
             return writer.refine(writer.restore(stored), snapshot)  # Any caller can send a value.
         if self._request.needs_adaptation:
             return _restore_unchanged(writer, stored, snapshot)
-        return writer.restore_result(stored, snapshot, import_module)
+        value = writer.restore_result(stored, snapshot, import_module)
+        # Nobody has judged the data for a worker that is not registered with a release.
+        return _require_fields(stored, value) if self._has_changed(step_id) else value
+
+    def _has_changed(self, step_id: str) -> bool:
+        """Return whether a step has other types here than in the run."""
+        step = self._workflow and self._workflow.steps.get(step_id)
+        return bool(step and step.document.get("signature") != self._steps[step_id].get("signature"))
 
     def _read_config(self) -> None:
         """Pass the objects that the workflow's code has given, unless the run has other values."""

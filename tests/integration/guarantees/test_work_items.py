@@ -83,6 +83,13 @@ async def test_lost_claim_can_write_nothing(pool: Pool, queue: QueueHarness, fat
         for write in list_writes(ref).values():
             await write(conn)
 
+        # The only trace is a note on the claim's own attempt, that its effect happened after all.
+        noted = await conn.fetch(
+            "UPDATE work_attempts SET succeeded_late_at = NULL WHERE succeeded_late_at IS NOT NULL "
+            "RETURNING token"
+        )
+        assert [row["token"] for row in noted] == ([] if fate in ("done", "other workspace") else [ref.token])
+
 
 async def test_write_that_overlaps_a_completion_changes_nothing(pool: Pool, queue: QueueHarness) -> None:
     for name in ("renew", "release", "fail", "cancel", "expire", "recover"):

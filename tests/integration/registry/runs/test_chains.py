@@ -237,6 +237,17 @@ async def test_unread_value_that_no_longer_fits_holds_the_chain(flow: Flow) -> N
     assert "the unread value 'b'" in held["status_text"]
 
 
+async def test_unread_value_passes_to_a_version_that_receives_anything(flow: Flow) -> None:
+    await _start(flow, INBOX)
+    for key in ("a", "b"):
+        await flow.post("steps/inbox/send", value=key, key=key)
+    (first,) = await flow.claim()
+    await flow.save("loop", INBOX | {"inbox": {"run": "receive"}}, repeat="more")
+    await flow.queue.complete(first.ref, result={})
+
+    assert [await flow.arguments(item) for item in await flow.complete(None)] == [{"value": "b"}]
+
+
 async def test_each_run_receives_the_oldest_value_and_leftovers_are_unread(flow: Flow) -> None:
     await _start(flow, INBOX, {"step": "more", "burst": 1})
     sent = [("x", "1"), ("x", "1"), ("x", "2"), ("y", "3")]
