@@ -14,7 +14,8 @@ from runlane.work.runner.outages import OutageWatch
 def test_recovery_waits_for_the_other_workers_after_a_long_outage(
     monkeypatch: pytest.MonkeyPatch, outage_s: int, is_held_back: bool, is_silent: bool
 ) -> None:
-    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    clock = SimpleNamespace(now=0.0)
+    clock.monotonic = lambda: clock.now
     monkeypatch.setattr(outages, "time", clock)
     watch = OutageWatch()
 
