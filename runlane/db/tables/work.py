@@ -131,6 +131,7 @@ work_attempts = table(
     nullable("log", sa.Text),  # The end of the handler's output.
     nullable("snoozed_until", Timestamp),  # Set for a snooze, whose stored outcome is `released`.
     nullable("release", sa.Text),  # That of the worker.
+    nullable("succeeded_late_at", Timestamp),  # When it reported a success that no longer counted.
     sa.PrimaryKeyConstraint("workspace_id", "item_id", "attempt"),
     tenant_fk("item_id", "work_items", ondelete="CASCADE"),
 )
@@ -188,4 +189,16 @@ work_starts = table(
     required("expires_at", Timestamp),
     sa.PrimaryKeyConstraint("workspace_id", "token", "limit_name"),
     index("work_starts_expiry", "limit_name, expires_at"),
+)
+
+# A task or step function that a worker of a release has loaded.
+release_tasks = table(
+    "release_tasks",
+    required("release", sa.Text, sa.ForeignKey("releases.name", ondelete="CASCADE")),
+    required("name", sa.Text),
+    required("types", JSONB),  # The SDK's `TaskTypes`.
+    required("modules", ARRAY(sa.Text)),  # The `--app` modules that lead to it.
+    required("queues", ARRAY(sa.Text)),  # Those that the release has had workers for, or empty for all.
+    sa.PrimaryKeyConstraint("release", "name"),
+    index("release_tasks_name", "name"),
 )

@@ -66,7 +66,7 @@ SELECT id, closed_at IS NOT NULL AS has_ended FROM (
   SELECT id, release, closed_at FROM job_histories WHERE workspace_id = $1 AND closed_at IS NULL
   UNION ALL
   SELECT id, release, closed_at FROM job_histories
-  WHERE workspace_id = $1 AND closed_at IS NOT NULL AND owed_undos <> '{{}}') h
+  WHERE workspace_id = $1 AND closed_at IS NOT NULL AND cardinality(owed_undos) > 0) h
 WHERE release IN (SELECT name FROM releases WHERE application = $2)
   OR EXISTS (SELECT FROM run_steps WHERE run_id = h.id AND task = ANY ($3::text[]) {AS_LOOKUP})
 ORDER BY id
@@ -74,7 +74,7 @@ ORDER BY id
 _BUSY_WORKSPACES: Final = f"""
 SELECT id FROM workspaces s
 WHERE EXISTS (SELECT FROM job_histories WHERE workspace_id = s.id AND closed_at IS NULL)
-  OR EXISTS (SELECT FROM job_histories WHERE workspace_id = s.id AND owed_undos <> '{{}}')
+  OR EXISTS (SELECT FROM job_histories WHERE workspace_id = s.id AND cardinality(owed_undos) > 0)
   OR EXISTS (SELECT FROM work_items
              WHERE workspace_id = s.id AND status IN ('{WorkStatus.RUNNABLE}', '{WorkStatus.PENDING}'))
 ORDER BY id

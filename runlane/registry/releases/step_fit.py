@@ -23,6 +23,7 @@ from runlane.work.declared_types import (
     build_rename_misfit,
     check_covers,
     covers,
+    distrusting_schemas,
     is_same_value,
 )
 from runlane.work.task_versions import TaskVersion, match_parameters
@@ -42,6 +43,8 @@ _READING_OPTIONS: Final = {
     WorkflowTool.CHILD: "input",
 }
 """By tool, the option that names a step whose result the server itself reads."""
+_CHILD_RELEASE: Final = "child"
+"""Stands for the release of a child that has yet to start. A real name has an `@`."""
 
 
 def declare(schema: object) -> DeclaredType:
@@ -187,7 +190,8 @@ class RunFit:
                 yield step_id, misfit
         if self._run.is_looping:
             try:
-                self._check_next_run()
+                with distrusting_schemas():
+                    self._check_next_run()
             except Misfit as misfit:
                 yield self._run.definition["repeat"]["step"], misfit
 
@@ -195,19 +199,24 @@ class RunFit:
         """Return why the code cannot run one of the remaining steps, or None if it can."""
         if step_id not in self._misfits and step_id not in self._run.started:
             try:
-                if self._steps[step_id]["run"] == WorkflowTool.CHILD:
-                    self._check_future_child(step_id)
-                elif "signature" in self._steps[step_id]:
-                    self._check_arguments(step_id)
-                    self._check_readers(step_id)
+                with distrusting_schemas():
+                    self._check_step(step_id)
             except Misfit as misfit:
                 self._misfits[step_id] = misfit
         return self._misfits.setdefault(step_id, None)
 
+    def _check_step(self, step_id: str) -> None:
+        if self._steps[step_id]["run"] == WorkflowTool.CHILD:
+            self._check_future_child(step_id)
+        elif "signature" in self._steps[step_id]:
+            self._check_arguments(step_id)
+            self._check_readers(step_id)
+
     def adapt(self, step_id: str, job: JobRef) -> tuple[Adaptation, dict[str, object]]:
         """Return how the code runs one job, and the defaults that it adds. Raises `Misfit`."""
-        adapted = self._read_arguments(step_id, job)
-        self._check_readers(step_id)
+        with distrusting_schemas():
+            adapted = self._read_arguments(step_id, job)
+            self._check_readers(step_id)
         return adapted
 
     def has_other_types(self, step_id: str) -> bool:
@@ -256,6 +265,8 @@ class RunFit:
         own = self._find_own_task(step_id)
         if not task.types.parameters and self.has_other_types(step_id):
             raise Misfit("", "Runlane does not know the types of this version. Start one of its workers.")
+        if self._run.release is None and self.has_other_types(step_id):
+            raise Misfit("", "The step's `signature` pins it to other types than this version has.")
         reader = Reader()
         adaptation = self._bind(step_id, task, own, reader)
         wanted = task.parameters.fields
@@ -280,7 +291,8 @@ class RunFit:
         )
         passed = [*adaptation.arguments, *adaptation.config]
         new_step = self._find_new_step(step_id) or {}
-        shared = self._steps[step["undoes"]].get("config", {}) if self._find_undone_task(step_id) else {}
+        undone = self._steps.get(step.get("undoes", ""), {})
+        used = undone.get("config", {}) if "signature" in undone else {}
         defaulted = []
         for name in task.parameters.fields:
             is_required = name in task.parameters.required
@@ -288,7 +300,10 @@ class RunFit:
                 continue
             origin = new_step.get("arguments", {}).get(name, "")
             key = get_input_key(origin)
-            if origin and self._has_source(step_id, origin):
+            if name in used:  # A compensation gets what its step was given, whatever the default is now.
+                adaptation.config[name] = used[name]
+                passed.append(name)
+            elif origin and self._has_source(step_id, origin):
                 adaptation.arguments[name] = origin
                 passed.append(name)
             elif key and key in self._new_input.model.defaults:
@@ -299,17 +314,15 @@ class RunFit:
                 raise Misfit(f"input.{key}", NO_VALUE)
             elif origin in self._steps:
                 raise Misfit(name, f"takes the result of step {origin!r}, which this run does not wait for.")
-            elif name in shared:  # A compensation gets what its step was given.
-                adaptation.config[name] = shared[name]
-                passed.append(name)
             elif name in new_step.get("config", {}):
                 adaptation.config[name] = reader.added[name] = new_step["config"][name]
                 defaulted.append(name)
             elif not is_required:
                 reader.added[name] = task.parameters.defaults.get(name)
                 defaulted.append(name)
+        written = own or self._own.tasks.get(get_task_name(step) or "")  # Its age is known, if not its types.
         for name in match_parameters(
-            passed, defaulted, own, task, lambda name: self._is_dispensable(step_id, name, own)
+            passed, defaulted, written, task, lambda name: self._is_dispensable(step_id, name, own)
         ):
             adaptation.arguments.pop(name, None)
             adaptation.config.pop(name, None)
@@ -552,9 +565,11 @@ class RunFit:
             values += [None] if source.is_open else []
         definition = owner.workflows[name]
         for value in values:
-            child = RunData(definition, None, value, list(definition["jobs"]), parent=(self._run, step_id))
+            child = RunData(
+                definition, _CHILD_RELEASE, value, list(definition["jobs"]), parent=(self._run, step_id)
+            )
             for child_step_id, misfit in RunFit(
-                child, self._code, {**self._releases, None: owner}
+                child, self._code, {**self._releases, _CHILD_RELEASE: owner}
             ).list_misfits():
                 raise Misfit(
                     misfit.path, f"{misfit.problem} This is in step {child_step_id!r} of the child {name}."

@@ -258,7 +258,14 @@ class _Arguments:
             return writer.refine(writer.restore(stored), snapshot)  # Any caller can send a value.
         if self._request.needs_adaptation:
             return _restore_unchanged(writer, stored, snapshot)
-        return writer.restore_result(stored, snapshot, import_module)
+        value = writer.restore_result(stored, snapshot, import_module)
+        # Nobody has judged the data for a worker that is not registered with a release.
+        return _require_fields(stored, value) if self._has_changed(step_id) else value
+
+    def _has_changed(self, step_id: str) -> bool:
+        """Return whether a step has other types here than in the run."""
+        step = self._workflow and self._workflow.steps.get(step_id)
+        return bool(step and step.document.get("signature") != self._steps[step_id].get("signature"))
 
     def _read_config(self) -> None:
         """Pass the objects that the workflow's code has given, unless the run has other values."""
@@ -367,19 +374,26 @@ def _restore_unchanged(writer: ValueType, stored: object, snapshot: str | None) 
 
     The run has acted on it, and a person may have approved it. So a new validator must not change it.
     """
-    with suppress(ValueError):  # A class or a field can have another name by now.
-        if snapshot:
-            return writer.restore_result(stored, snapshot, import_module)
+    if snapshot:
+        try:
+            return _require_fields(stored, writer.restore_result(stored, snapshot, import_module))
+        except ValueError:  # A class or a field can have another name by now.
+            if is_open(writer.annotation):  # Then only the snapshot knows the classes.
+                raise
     if writer.codec.has_validators:
         with suppress(ValueError, InvalidInput):
             value = writer.restore(stored)
             _require_kept(as_plain_json(stored), dump_plain(value, "result"))
             return value
         return restore_by_type(writer.annotation, stored, is_validated=True)
-    value = writer.restore(stored)
-    if snapshot:  # It may have been an instance of a subclass, with further fields.
+    return _require_fields(stored, writer.restore(stored)) if snapshot else writer.restore(stored)
+
+
+def _require_fields(stored: object, value: object) -> object:
+    """Return a restored value, unless a class that no annotation names has lost one of its fields."""
+    if has_models(value):
         with suppress(InvalidInput):  # It has no JSON to compare, for example because of a NaN.
-            _require_kept(as_plain_json(stored), dump_plain(value, "result"))
+            _require_kept(as_plain_json(stored), dump_plain(value, "result"), compares_values=False)
     return value
 
 
@@ -414,17 +428,17 @@ def _list_in_stored_order(elements: Any) -> list[Any]:
     return list(elements)
 
 
-def _require_kept(stored: object, kept: object) -> None:
+def _require_kept(stored: object, kept: object, *, compares_values: bool = True) -> None:
     """Raise `ValueError` unless the JSON values `kept` have all of `stored`. They may have more fields."""
     if isinstance(stored, dict) and isinstance(kept, dict):
         for key, each in stored.items():
             if key not in kept:
                 raise ValueError(f"The field {key!r} no longer exists.")
-            _require_kept(each, kept[key])
+            _require_kept(each, kept[key], compares_values=compares_values)
     elif isinstance(stored, list) and isinstance(kept, list):
         for pair in zip(stored, kept, strict=True):
-            _require_kept(*pair)
-    elif stored != kept:
+            _require_kept(*pair, compares_values=compares_values)
+    elif compares_values and stored != kept:
         raise ValueError("A validator would change the value.")
 
 

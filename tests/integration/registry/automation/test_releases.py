@@ -94,7 +94,7 @@ async def test_only_a_new_release_or_a_rollback_changes_the_current_one(
     assert await apply(api, new.renew, new.stop, old.renew, old.stop) == ["new"]
     async with api.pool.acquire() as conn, conn.transaction():
         assert await load("old").renew(conn) == Standing("shop@old", current="shop@new")
-    assert (await roll_back(caller)).json() == {"release": "shop@old"}
+    assert (await roll_back(caller)).json()["release"] == "shop@old"
     assert await apply(api, new.renew, load("new").renew) == ["old"]
     audited = await api.pool.fetch("SELECT data FROM outbox WHERE data ->> 'action' ^@ 'release.'")
     assert sorted((data["action"], data["value"]) for (data,) in audited) == [
@@ -323,7 +323,8 @@ async def test_console_and_commands_show_releases_and_roll_back(
     assert "Held events: 1" in listed.err
     async with signed_in(api, caller.workspace_id) as console:
         page = await console.open("/workflows")
-        assert f"shop@old Replaced, with open runs {old.worker} 1" in text_of(page)
+        status = "Replaced, with open runs Its workers are no longer needed."  # No worker executes a wait.
+        assert f"shop@old {status} {old.worker} 1" in text_of(page)
         for verb, answer in (("discard", "Discarded 1 event."), ("rollback", "New runs use shop@old.")):
             (link,) = links_of(page, f"a[href*={verb}]")
             assert answer in text_of(await console.submit(link))
