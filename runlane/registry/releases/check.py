@@ -24,10 +24,10 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import releases
+from runlane.registry.compatibility.step_fit import Code, RunData, RunFit, get_task_name
+from runlane.registry.compatibility.stored_runs import CodeLoader
 from runlane.registry.releases import activation
 from runlane.registry.releases.model import Release, declare
-from runlane.registry.releases.step_fit import Code, RunData, RunFit, get_task_name
-from runlane.registry.releases.stored_runs import CodeLoader
 from runlane.work.declared_types import Misfit, Reader
 from runlane.work.release_tasks import load_versions
 from runlane.work.states import WorkStatus

@@ -19,6 +19,9 @@ from runlane.core.validation import raising_invalid
 from runlane.db import parking, query
 from runlane.db.connection import Connection, Record
 from runlane.db.tables import job_histories
+from runlane.registry.compatibility.child_workflows import find_in_release, select_release
+from runlane.registry.compatibility.step_fit import declare
+from runlane.registry.compatibility.stored_runs import CodeLoader
 from runlane.registry.definitions.service import (
     ResolvedDefinition,
     find_definition,
@@ -31,9 +34,6 @@ from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.limits import TOO_MANY_OPEN
 from runlane.registry.lifecycle.run_links import IS_LAST
 from runlane.registry.lifecycle.states import JobStatus
-from runlane.registry.releases.child_workflows import find_in_release, select_release
-from runlane.registry.releases.step_fit import declare
-from runlane.registry.releases.stored_runs import CodeLoader
 from runlane.registry.runs import cancel, rerun, start
 from runlane.registry.runs.lookups import LockedRun, find_writer, lock_run, read_result
 from runlane.registry.runs.start import RunLinks

@@ -20,6 +20,8 @@ from runlane.core.validation import raising_refused
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_histories
+from runlane.registry.compatibility.step_fit import RunData, RunFit, declare
+from runlane.registry.compatibility.stored_runs import CodeLoader
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import ResolvedDefinition, read_definition
 from runlane.registry.jobs import task_jobs
@@ -27,8 +29,6 @@ from runlane.registry.jobs.workflow_jobs import REFUSED
 from runlane.registry.lifecycle import run_links
 from runlane.registry.lifecycle.guards import COMPLETED
 from runlane.registry.lifecycle.states import RunStatus
-from runlane.registry.releases.step_fit import RunData, RunFit, declare
-from runlane.registry.releases.stored_runs import CodeLoader
 from runlane.registry.runs import cancel, sent_values
 from runlane.registry.runs.lookups import LockedRun, lock_run
 from runlane.registry.runs.run_states import load_steps

@@ -21,9 +21,9 @@ from runlane.db import query
 from runlane.db.connection import Connection, encode_json
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import job_histories, sent_values
+from runlane.registry.compatibility.step_fit import read_unread_value
 from runlane.registry.definitions.model import Definition
 from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
-from runlane.registry.releases.step_fit import read_unread_value
 from runlane.registry.runs.lookups import LockedRun
 from runlane.work.declared_types import Misfit
 from runlane.work.model import keep_floats

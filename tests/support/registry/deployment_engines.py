@@ -11,7 +11,7 @@ from typing import Any
 from unittest.mock import patch
 from uuid import UUID, uuid4
 
-from runlane.registry.releases.step_fit import Code, JobRef, RunData, RunFit, StoredResult
+from runlane.registry.compatibility.step_fit import Code, JobRef, RunData, RunFit, StoredResult
 from runlane.work.declared_types import Misfit
 from runlane.work.task_versions import TaskVersion
 from runlane_sdk._engine.arguments import RunArguments, split_results

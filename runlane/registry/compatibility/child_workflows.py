@@ -11,14 +11,14 @@ from sqlalchemy import select
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import releases, workflow_definitions
+from runlane.registry.compatibility.step_fit import select_child_code
+from runlane.registry.compatibility.stored_runs import CodeLoader
 from runlane.registry.definitions.service import (
     LIVE_DEFINITIONS,
     ResolvedDefinition,
     SavedDefinition,
     read_definition,
 )
-from runlane.registry.releases.step_fit import select_child_code
-from runlane.registry.releases.stored_runs import CodeLoader
 
 
 async def select_release(conn: Connection, workflow: str, own: str | None, writer: str | None) -> str | None:

@@ -12,10 +12,10 @@ from uuid import UUID
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP
+from runlane.registry.compatibility.step_fit import Code, Document, RunData, StoredResult, get_task_name
 from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
 from runlane.registry.lifecycle.guards import COMPLETED, PENDING, is_rerun
 from runlane.registry.lifecycle.states import StepStatus
-from runlane.registry.releases.step_fit import Code, Document, RunData, StoredResult, get_task_name
 from runlane.work.task_versions import TaskVersion, parse_task_version
 from runlane_sdk._engine.step_graph import WorkflowTool
 from runlane_sdk._transport.protocol import TaskTypes

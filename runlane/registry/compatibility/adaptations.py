@@ -10,8 +10,8 @@ from uuid import UUID
 from runlane.core.errors import Invalid
 from runlane.core.offload import run_in_thread
 from runlane.db.connection import Connection
-from runlane.registry.releases.step_fit import Code, Document, JobRef, RunFit
-from runlane.registry.releases.stored_runs import CodeLoader, FanOuts
+from runlane.registry.compatibility.step_fit import Code, Document, JobRef, RunFit
+from runlane.registry.compatibility.stored_runs import CodeLoader, FanOuts
 from runlane.work.declared_types import Misfit
 from runlane.work.functions import CallContext
 from runlane_sdk._transport.protocol import UNREADABLE
