@@ -50,6 +50,8 @@ class RecordReader:
         self._done: Mapping[str, object] | None = None
 
     def feed(self, line: bytes) -> Sequence[RawRecord]:
+        if not line.strip():
+            return ()
         try:
             message: object = orjson.loads(line)
         except orjson.JSONDecodeError as error:

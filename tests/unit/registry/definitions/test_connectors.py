@@ -20,6 +20,7 @@ from runlane.scanning.tools.adapters.adapter import (
 from runlane.scanning.tools.adapters.options import read_options, schema_errors
 from runlane.scanning.tools.connectors import ContainerLimits, Manifest, load_manifest, read_manifest
 from runlane.scanning.tools.connectors.manifest import manifest_schema
+from runlane.scanning.tools.connectors.records import RecordReader
 from tests.support.paths import ROOT
 from tests.support.scanner.manifests import DIGEST, MANIFEST
 
@@ -255,6 +256,11 @@ def test_unrecognized_line_is_a_malformed_record(line: bytes) -> None:
 
     with pytest.raises(MalformedRecord):
         reader.feed(line)
+
+
+@pytest.mark.parametrize("line", [b"", b" \r"])
+def test_empty_line_is_no_lost_record(line: bytes) -> None:
+    assert RecordReader("job").feed(line) == ()
 
 
 def test_deeply_nested_output_is_truncated() -> None:
