@@ -31,7 +31,14 @@ MAX_OPERATIONS: Final = 5
 MAX_NAMED_DOCUMENTS: Final = 10
 
 _DESCRIPTION_CHECK: Final = "api-description-exposed"
-_COMMON_PLACES: Final = ("/openapi.json", "/api/openapi.json", "/swagger.json", "/v3/api-docs", "/docs")
+_COMMON_PLACES: Final = (
+    "/openapi.json",
+    "/api/openapi.json",
+    "/swagger.json",
+    "/v3/api-docs",
+    "/docs",
+    "/doc",
+)
 _UNTITLED_PLACES: Final = (
     *("/swagger/v1/swagger.json", "/swagger/doc.json", "/openapi.yaml", "/apispec_1.json"),
     *("/api/swagger.json", "/api/schema/", "/api-docs", "/api/docs"),

@@ -250,7 +250,7 @@ def _is_required(root: Mapping[str, Any], parameter: object) -> bool:
 
 
 def _list_base_paths(root: Mapping[str, Any], url: Url) -> Iterator[str]:
-    """Yield the paths of the declared servers, and then those under which a proxy may have mounted the API.
+    """Yield the paths of the declared servers, and those under which a proxy may have mounted the API.
 
     A server's host is ignored. Documents often name `localhost`, or the address behind a proxy.
     """
@@ -259,6 +259,12 @@ def _list_base_paths(root: Mapping[str, Any], url: Url) -> Iterator[str]:
     declared = [
         each.path for each in sorted(filter(None, servers), key=lambda each: each.origin != url.origin)
     ]
+    # A proxy may strip a prefix, so that `/api` is served as `/shop/api`, and its document below that.
+    base = declared[0].rstrip("/") if declared else ""
+    tops = {(base + path).lstrip("/").partition("/")[0] for path in _as_mapping(root.get("paths"))}
+    segments = url.path.split("/")[:-1]
+    if index := next((index for index, name in enumerate(segments) if name and name in tops), 0):
+        yield "/".join(segments[:index]) + base
     directory = url.path.rpartition("/")[0]
     for path in (*(declared[:1] or [""]), directory, *declared[1:2], "", "/api"):
         yield path.rstrip("/")

@@ -14,7 +14,7 @@ import yaml
 from mcp.server.mcpserver import MCPServer
 from mcp_types import ToolAnnotations
 
-from runlane.scanning.probes import netcheck, openapi, portprobe, webcheck
+from runlane.scanning.probes import mcp_tools, netcheck, openapi, portprobe, webcheck
 from runlane.scanning.probes.responses import WebResponse
 from runlane.scanning.tools.urls import parse_url
 from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http, server_context
@@ -64,6 +64,21 @@ PLACES: dict[str, tuple[dict[str, Reply], str]] = {
             )
         },
         "/v2",
+    ),
+    "beside-an-ordinary-page": ({"/": page("<title>Shop</title><p>Welcome"), "/doc": DOCUMENT}, ""),
+    "prefix-that-a-proxy-strips": (
+        {
+            "/docs": viewer('<redoc spec-url="/shop/v1/docs/a.json"></redoc>'),
+            "/shop/v1/docs/a.json": as_json(describe(servers=[{"url": "/v1"}])),
+        },
+        "/shop/v1",
+    ),
+    "prefix-that-a-proxy-strips-from-the-paths": (
+        {
+            "/docs": viewer('<redoc spec-url="/shop/v1/docs/a.json"></redoc>'),
+            "/shop/v1/docs/a.json": as_json(describe({f"/v1{path}": each for path, each in ORDERS.items()})),
+        },
+        "/shop/v1",
     ),
     "undeclared-prefix": ({"/api/openapi.json": DOCUMENT}, "/api"),
     "redoc": ({"/docs": viewer('<redoc spec-url="/x/y.json"></redoc>'), "/x/y.json": DOCUMENT}, ""),
@@ -142,6 +157,14 @@ async def test_a_blocked_site_does_not_count_as_checked(status: int) -> None:
     _, done, _ = await scan({}, page("<title>Sorry</title>", status=status), only=[CHECK, "mcp-no-auth"])
 
     assert (done.complete, done.coverage["checks"]) == (False, [])
+
+
+async def test_a_web_servers_own_denial_is_no_verified_fix() -> None:
+    routes = {"/openapi.json": DOCUMENT, "/orders": page("<title>403 Forbidden</title>", status=403)}
+
+    _, done, _ = await scan(routes, earlier="/orders", only=[CHECK])
+
+    assert done.coverage["verified"] == []
 
 
 async def test_an_outage_is_no_fix() -> None:
@@ -248,7 +271,7 @@ async def test_an_ordinary_site_gets_few_more_requests() -> None:
 
     _, _, requested = await scan(routes)
 
-    assert len(requested) - len(without) == 7
+    assert len(requested) - len(without) == 8
 
 
 def test_deeply_nested_yaml_is_refused() -> None:
@@ -319,6 +342,12 @@ async def test_mcp_server_that_only_reads_is_info() -> None:
         records, _ = await run_job(webcheck.run_job, target, only=["mcp-no-auth"])
 
     assert [each["severity"] for each in records] == ["info"]
+
+
+def test_one_tool_that_may_write_is_enough() -> None:
+    tools = [{"name": "list", "annotations": {"readOnlyHint": True}}, {"name": "refund"}]
+
+    assert not mcp_tools.Listing([], {"result": {"tools": tools}}).is_read_only
 
 
 async def test_mcp_server_that_accepts_only_localhost_is_found() -> None:
