@@ -47,6 +47,7 @@ from runlane.inventory.merging.subjects import (
     find_services,
 )
 from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.checks.model import API_DETECTORS
 from runlane.scanning.tools.finding_identity import PER_SITE, identify_path
 from runlane.scanning.tools.products import may_receive_name
 from runlane.scanning.tools.records import FindingRecord, digest
@@ -179,8 +180,10 @@ def _identify_site(check: CheckJob, record: FindingRecord) -> bytes:
             return own
         front = f"{service['status']} {service['title']}"
     evidence = (record.evidence or "").replace(check.host, "")
-    # Many applications have no front page, so two ports need a title or an ETag in common.
-    port = "" if record.etag or (service and service["title"]) else record.port
+    # Many applications have no front page, so two ports need a title, an ETag or an API in common.
+    rule = known.http if (known := builtin_checks().get(record.check)) else None
+    describes_api = rule is not None and rule.detector in API_DETECTORS
+    port = "" if record.etag or describes_api or (service and service["title"]) else record.port
     path = identify_path(urlsplit(record.url).path, record.tags)
     weakness = (record.check, path, record.discriminator or "", port)
     if PER_SITE in record.tags:  # The discriminator has the value, in whichever file each host has found it.

@@ -150,3 +150,19 @@ async def test_check_id_in_any_case_is_one_finding_that_its_fix_resolves(merge_h
         await merge_harness.merge(Category.VULNERABILITIES, job)
 
     assert not await merge_harness.rows(UNENDED)
+
+
+@pytest.mark.parametrize(
+    ("check", "other_evidence", "count"),
+    [("mcp-no-auth", "refund", 1), ("mcp-no-auth", "deploy", 2), ("metrics-exposed", "refund", 2)],
+)
+async def test_same_api_on_two_ports_is_one_finding_without_a_title(
+    merge_harness: MergeHarness, check: str, other_evidence: str, count: int
+) -> None:
+    for origin, evidence in ((ORIGIN, "refund"), ("https://app.lab.test/", other_evidence)):
+        record = finding(check, f"{origin}mcp", evidence=evidence)
+        coverage = {"url": origin, "checks": [check], "witness": {"/": "HTTP 404"}}
+        job = merge_harness.job(Category.VULNERABILITIES, record, coverage=coverage)
+        await merge_harness.merge(Category.VULNERABILITIES, job)
+
+    assert len(await merge_harness.rows(UNENDED)) == count
