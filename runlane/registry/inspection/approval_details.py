@@ -12,7 +12,7 @@ class ApprovalDetail(Approval):
     """The facts that an approver decides on."""
 
     findings: list[NamedFinding] = described(
-        "The findings whose IDs are fields of the input, as they are now. Empty without `inventory:read`."
+        "Up to 20 findings whose IDs are in the input, as they are now. Empty without `inventory:read`."
     )
 
 

@@ -199,3 +199,20 @@ async def test_approval_shows_its_finding_as_it_is_now(flow: Flow, finding: str)
     url = "http://a.lab.test:81/"
     assert summaries == [f"{url} is confirmed", f"{url} is no longer open (false positive)"]
     assert (await flow.runs.get(flow.id))["status"] == "running"
+
+
+async def test_approval_shows_nested_and_deleted_findings_only_with_permission(
+    flow: Flow, finding: str
+) -> None:
+    deleted = str(uuid4())
+    run_input = {"batch": [{"id": finding, "asset_id": str(uuid4())}], "vulnerability_id": deleted}
+    flow.id = await flow.runs.start({"consent": {"run": "approval"}}, input=run_input)
+    await flow.advance()
+    path, caller = f"/v1/runs/{flow.id}/steps/consent/approval", flow.runs.caller
+
+    shown = (await caller.http.get(path)).json()["findings"]
+
+    assert [(each["id"], each["status"]) for each in shown] == [(deleted, None), (finding, "open")]
+    assert "is not in the inventory" in shown[0]["summary"]
+    async with flow.runs.api.caller_in(caller.workspace_id, ["runs:read"], "reader") as reader:
+        assert (await reader.http.get(path)).json()["findings"] == []
