@@ -253,7 +253,9 @@ def _is_outage(group: Sequence[AddressReach]) -> bool:
 def _is_outage_of_hosts(group: Sequence[AddressReach]) -> bool:
     # One host may have several addresses, which all of its aliases share.
     hosts = {frozenset(each.address for each in host) for host in _group(group, lambda each: each.asset_id)}
-    return len(hosts) > 1 and _is_outage(group)
+    # An IPv4 and an IPv6 address belong to one host only if a name has both.
+    are_several = _are_several(each.address for each in group) or all(len(each) == 1 for each in hosts)
+    return len(hosts) > 1 and are_several and any(each.has_finding for each in group)
 
 
 def _group_unrouted(reaches: Sequence[AddressReach]) -> Iterator[list[AddressReach]]:

@@ -94,6 +94,7 @@ OUTAGES = {
     "host-retested-before": [first_miss(PUBLIC[0], 5), first_miss(PUBLIC[1])],
     "subnet": [host(ONE), host(TWO), live(FAR)],
     "ipv6-subnet": [host("2001:db8::1"), host("2001:db8::1:0:2"), live("2001:db8:0:1::1")],
+    "hosts-of-two-ip-versions": [host(PUBLIC[0]), host("2001:db8::1")],
     "all-private-addresses": [host(ONE), host(FAR)],
     "one-has-no-finding": [host(ONE), replace(host(TWO), has_finding=False)],
     "answer-in-another-network": [host(ONE), host(TWO), replace(live(NEIGHBOR), network_id=uuid4())],
@@ -108,6 +109,10 @@ RETIREMENTS = {
     "in-turn-beside-an-answer": [host(ONE, days=2), host(TWO), live(NEIGHBOR)],
     "in-turn-in-two-subnets": [host(ONE, days=2), first_miss(FAR), live("10.0.2.1")],
     "two-addresses-of-a-host": [replace(host(each), asset_id=UUID(int=2)) for each in PUBLIC],
+    "aliases-for-each-ip-version": [
+        *(replace(host(each), asset_id=UUID(int=2)) for each in (PUBLIC[0], "2001:db8::1")),
+        *(host(each) for each in (PUBLIC[0], "2001:db8::1")),
+    ],
     "months-apart": [host(ONE, days=60), host(TWO)],
     "no-findings": [replace(host(each), has_finding=False) for each in (ONE, TWO)],
     "names-in-turn": [vanished(ONE, 2), vanished(TWO)],
