@@ -274,7 +274,10 @@ class ApiChecks:
         responses = await self._request_reads(document, earlier)
         answers = [each for each in responses if self._is_data(each)]
         is_protected = any(map(_asks_for_login, responses))
-        if answers and not is_protected:
+        if not (is_protected or earlier) and _has_nothing_to_change(document, answers):
+            note = "The API can only delete, and lists nothing that it could delete. It needs no login."
+            site.job.omissions.add(f"{note} Check by hand whether that can change.", source.url)
+        elif answers and not is_protected:
             await self._report_operations(
                 check, answers, f"writes ({len(document.writes)} of its operations)", source
             )
@@ -459,6 +462,23 @@ class ApiChecks:
 def _belongs_to(url: Url, document: openapi.Document) -> bool:
     paths = {base + each.path for base in document.base_paths for each in document.operations}
     return url.path in paths
+
+
+def _has_nothing_to_change(document: openapi.Document, answers: Sequence[WebResponse]) -> bool:
+    """Return whether all writes delete from collections that are empty, which makes an API read-only."""
+    if any(each.method != "delete" for each in document.writes) or any(map(list_private_fields, answers)):
+        return False
+    collections = {each.path.partition("/{")[0] for each in document.writes}
+    empty = [each.url.path.rstrip("/") for each in answers if _is_empty_list(each)]
+    return all(path and any(each.endswith(path) for each in empty) for path in collections)
+
+
+def _is_empty_list(response: WebResponse) -> bool:
+    """The list may be wrapped in an object, with links to other pages."""
+    value = None if response.is_truncated else orjson.loads(response.body)
+    fields = value if isinstance(value, dict) else {"": value}
+    lists = [each for name, each in fields.items() if isinstance(each, list) and name != "links"]
+    return bool(lists) and not any(lists)
 
 
 def _asks_for_login(response: WebResponse) -> bool:

@@ -118,6 +118,30 @@ async def test_private_records_prove_the_finding() -> None:
     assert [each["verdict"] for each in findings] == [None]
 
 
+JOBS = as_json(describe({"/maps": {"get": {}}, "/jobs": {"get": {}}, "/jobs/{id}": {"delete": {}}}))
+
+
+@pytest.mark.parametrize(
+    ("jobs", "earlier", "is_reported"),
+    [
+        ([], "", False),
+        ({"jobs": [], "links": [{"rel": "self"}]}, "", False),
+        ({"jobs": [{"id": 1}], "errors": []}, "", True),
+        ({"count": 1}, "", True),
+        ([], "/jobs", True),  # Emptying the list is no fix.
+    ],
+)
+async def test_api_that_only_deletes_is_reported_if_it_holds_something(
+    jobs: object, earlier: str, is_reported: bool
+) -> None:
+    routes = {"/openapi.json": JOBS, "/maps": as_json(["world"]), "/jobs": as_json(jobs)}
+
+    findings, done, _ = await scan(routes, earlier=earlier, only=[CHECK])
+
+    assert len(findings) == is_reported
+    assert ("can only delete" in str(done.error)) is not is_reported
+
+
 DENIALS = {
     "401": as_json({}, 401),
     "403": as_json({"detail": "No"}, 403),
