@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from decimal import Decimal
 from functools import cached_property, lru_cache
+from itertools import takewhile
 from typing import Any, Final
 
 import structlog
@@ -183,6 +184,8 @@ class DeclaredType:
         matches = [each for each in self.shapes if each.has_json_type(value)]
         if len(matches) > 1:
             matches.sort(key=lambda each: each.json_type != _JSON_TYPES[type(value)])
+            if isinstance(value, dict):  # A model writes all its fields, also those with a default.
+                matches.sort(key=lambda each: bool(each.fields.keys() - value.keys()))
             matches.sort(key=lambda each: not each.accepts(value))
         return matches[0] if matches else None
 
@@ -192,6 +195,7 @@ class DeclaredType:
 
 
 ANY: Final = DeclaredType({})
+_TEXT: Final = DeclaredType({"type": "string"})
 
 
 class Shape:
@@ -220,8 +224,13 @@ class Shape:
         return _TYPE_NAMES.get(name, name)
 
     @property
+    def is_class(self) -> bool:
+        """Whether it is one of the application's classes, which can be renamed."""
+        return self.name in ("model", "Enum")
+
+    @property
     def title(self) -> str:
-        return str(self._schema.get("title", self.name)) if self.name in ("model", "Enum") else self.name
+        return str(self._schema.get("title", self.name)) if self.is_class else self.name
 
     @cached_property
     def fields(self) -> dict[str, DeclaredType]:
@@ -237,6 +246,15 @@ class Shape:
         """The type of a `dict`'s values, or of the undeclared fields that a model keeps."""
         schema = self._schema.get("additionalProperties", "properties" not in self._schema)
         return None if schema is False else self._owner.declare(schema)
+
+    @cached_property
+    def key(self) -> DeclaredType:
+        """The type of a `dict`'s keys. JSON Schema describes only those that are written as text."""
+        if "propertyNames" not in self._schema:
+            is_typed = self.name == "dict" and self.extra and self.extra.shapes
+            return _TEXT if is_typed else ANY
+        key = self._owner.declare({"type": "string", **self._schema["propertyNames"]})
+        return key if all(each.json_type == "string" for each in key.shapes) else ANY
 
     @cached_property
     def element(self) -> DeclaredType:
@@ -304,10 +322,16 @@ class Reader:
             return value
         old = written.find_shape(value) if written else None
         shapes = [each for each in wanted.shapes if each.has_json_type(value)]
-        shapes = _list_successors(old, shapes) if old else shapes
-        if not shapes:
+        successors = _list_successors(old, written, shapes) if old and written else shapes
+        if not successors:
             stored = old.title if old else _TYPE_NAMES[_JSON_TYPES[type(value)]]
             raise Misfit(path, f"was stored as {stored}, but is now {wanted}.")
+        kept = self._read_first(value, old, successors, path)
+        if old and written and isinstance(value, str | dict):
+            _check_same_member(kept, old, written, shapes, path)
+        return kept
+
+    def _read_first(self, value: Any, old: Shape | None, shapes: list[Shape], path: str) -> Any:
         if len(shapes) == 1 or self._trials >= _MAX_TRIALS:
             return self.read_shape(value, old, shapes[0], path)
         before = dict(self.added)
@@ -341,6 +365,7 @@ class Reader:
         kept = {}
         for name, each in (defaults | value).items():
             written = declared.get(name) or (old.extra if old else None)
+            self.read(name, old.key if old else None, new.key, f"{path}.keys()")
             if wanted := new.fields.get(name) or new.extra:
                 inner = join_path(path, name) if new.name == "model" else f"{path}[]"
                 kept[name] = self.read(each, written, wanted, inner)
@@ -377,10 +402,36 @@ def join_path(path: str, name: str) -> str:
     return f"{path}.{name}" if path else name
 
 
-def _list_successors(old: Shape, shapes: list[Shape]) -> list[Shape]:
-    """Return the shapes that stand for the same Python type. A model that kept its name stays that model."""
+def _list_successors(old: Shape, written: DeclaredType, shapes: list[Shape]) -> list[Shape]:
+    """Return the shapes that stand for the same Python type as `old`, which is a member of `written`.
+
+    A class that kept its name stays that class, so it is never the renamed version of another member.
+    """
     same = [each for each in shapes if each.name == old.name or "Literal" in (each.name, old.name)]
-    return [each for each in same if each.title == old.title] or same
+    others = {each.title for each in written.shapes if each.is_class}
+    return [each for each in same if each.title == old.title] or [
+        each for each in same if each.title not in others
+    ]
+
+
+def _check_same_member(
+    value: object, old: Shape, written: DeclaredType, shapes: list[Shape], path: str
+) -> None:
+    """Raise `Misfit` if a value would be restored as another member of a union than the one that wrote it.
+
+    JSON does not name the member, and pydantic takes the first that accepts the value. Where the writer
+    would already have taken another one, the value has a snapshot, which names its class.
+    """
+    for twin in written.shapes:
+        is_twin = twin is not old and twin.is_class and twin.fields.keys() == old.fields.keys()
+        if is_twin and not _list_successors(twin, written, shapes) and twin.accepts(value):
+            raise Misfit(path, f"may have been stored as {twin.title}, which is no longer allowed.")
+    earlier = takewhile(lambda each: each is not old, written.shapes)
+    known = {shape for each in earlier for shape in _list_successors(each, written, shapes)}
+    successors = _list_successors(old, written, shapes)
+    for rival in takewhile(lambda each: each not in successors, shapes):
+        if rival not in known and rival.accepts(value):
+            raise Misfit(path, f"was stored as {old.title}, but would now be read as {rival.title}.")
 
 
 def check_covers(wanted: DeclaredType, written: DeclaredType, path: str) -> None:
@@ -416,7 +467,7 @@ class _Comparison:
         if not written.shapes:
             raise Misfit(path, f"can be anything, but is read as {wanted}.")
         for old in written.shapes:
-            if not (shapes := _list_successors(old, wanted.shapes)):
+            if not (shapes := _list_successors(old, written, wanted.shapes)):
                 raise Misfit(path, f"can be {old.title}, but is read as {wanted}.")
             for shape in shapes[1:]:
                 with suppress(Misfit):
@@ -452,6 +503,7 @@ class _Comparison:
         if missing := [name for name in lacking if name in new.required]:
             raise Misfit(join_path(path, missing[0]), "is required, but its writer has no such field.")
         if old.extra and new.extra:
+            self.check(new.key, old.key if old.key.shapes else _TEXT, f"{path}.keys()")
             self.check(new.extra, old.extra, f"{path}[]")
         elif old.extra and not new.ignores_extra:
             raise Misfit(path, "can have extra fields, but its reader has none.")

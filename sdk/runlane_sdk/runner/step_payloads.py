@@ -247,6 +247,10 @@ class _Arguments:
                     f"The value that step {ref.step_id!r} has received is not valid. Rerun from that step."
                 )
                 raise InvalidInput.from_validation(error, detail, "work.payload") from None
+            if self._request.needs_adaptation and isinstance(error, ValidationError):
+                # The server does not know a rule that JSON Schema lacks, such as `decimal_places`.
+                detail = f"This version cannot read the result of step {ref.step_id!r}."
+                raise InvalidInput.from_validation(error, detail, UNREADABLE) from None
             self._require_annotation(name, f"step {ref.step_id!r}")
         else:
             self._offer(name, value, writer.annotation)

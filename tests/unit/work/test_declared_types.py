@@ -2,7 +2,7 @@
 
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from enum import StrEnum
+from enum import IntEnum, StrEnum
 from types import GenericAlias
 from typing import Annotated, Any, ForwardRef, Literal
 from uuid import UUID, uuid4
@@ -40,6 +40,11 @@ class Settings(BaseModel):
     colour: str = "red"
 
 
+Refund = model(title="Refund", amount=int)
+Payout = model(title="Payout", amount=int)
+Charge = model(title="Charge", amount=int, currency=(str, "EUR"))
+Level = IntEnum("Level", "low high")
+
 FITTING: list[tuple[object, Any, Any]] = [
     ({"a": 1}, model(a=int), model(a=int, b=(str | None, None))),
     ({"a": 1}, model(a=int), model(a=int, b=(Settings, Field(default_factory=Settings)))),
@@ -61,6 +66,20 @@ FITTING: list[tuple[object, Any, Any]] = [
     (1, float, float | None),
     (1, Any, int),
     (1, int, Any),
+    ({"amount": 1}, Refund, Refund | Payout),
+    ({"amount": 1}, Charge | Refund, Refund),
+    ({"amount": 1}, Charge | Refund, Charge | Refund | None),
+    ({"amount": 1}, Refund | Charge, Payout | Charge),
+    ({"amount": 1}, Refund | Payout, Refund | Payout | None),
+    ({"amount": 1, "currency": "EUR"}, Charge, Refund | Charge),
+    ("soon", str, date | str),
+    ("2030-01-01", str, str | date),
+    ("2030-01-01", date, date | str),
+    (1, int, float | int),
+    ({"2030-01-01": 1}, dict[date, int], dict[date, int | None]),
+    ({"2030-01-01": 1}, dict[date, int], dict),
+    ({"a": 1}, GenericAlias(dict, (Size, int)), GenericAlias(dict, (StrEnum("Size", "a c"), int))),
+    ({"1": 1}, GenericAlias(dict, (Level, int)), GenericAlias(dict, (Level, int | None))),
 ]
 MISFITS: list[tuple[object, Any, Any, str]] = [
     (5, int, Decimal, "it"),
@@ -97,6 +116,17 @@ MISFITS: list[tuple[object, Any, Any, str]] = [
     ({"a": 1, "x": 2}, model("allow", a=int), model(a=int), "it.x"),
     ({"a": 1}, model(a=int), model(a=str) | model(title="Other", a=int), "it.a"),
     ({"children": [{"children": [], "n": 1}], "n": 0}, tree(n=(int, 0)), tree(), "it.children[].n"),
+    ({"amount": 1}, Refund | Charge, Charge, "it"),
+    ({"amount": 1}, Charge | Refund, Charge, "it"),
+    ({"amount": 1}, Refund | Payout, Refund, "it"),
+    ({"2030-01-01": 1}, dict[str, int], dict[date, int], "it.keys()"),
+    ({"2030-01-01": 1}, dict[date, int], dict[str, int], "it.keys()"),
+    (
+        {"b": 1},
+        GenericAlias(dict, (Size, int)),
+        GenericAlias(dict, (StrEnum("Size", "a c"), int)),
+        "it.keys()",
+    ),
 ]
 
 
@@ -114,6 +144,20 @@ def test_misfit_names_its_field_and_the_types_do_not_cover_it(
 
     assert raised.value.path == path
     assert not covers(declare(new), declare(old))
+
+
+@pytest.mark.parametrize(
+    ("value", "old", "new"),
+    [
+        ({"amount": 1}, Refund, Payout | Refund),
+        ({"amount": 1}, Refund, Charge | Refund),
+        ("2030-01-01", str, date | str),
+        ("2030-01-01", date, str | date),
+    ],
+)
+def test_new_member_of_a_union_does_not_take_over_a_stored_value(value: object, old: Any, new: Any) -> None:
+    with pytest.raises(Misfit, match="would now be read as"):
+        read(value, old, new)
 
 
 def test_only_a_default_or_an_ignored_field_is_dropped() -> None:

@@ -83,6 +83,19 @@ async def test_check_names_what_would_be_lost_and_the_step_waits_for_code_that_f
     assert shop.effects == [["1", "charge", ADA, {"total": 5}, 1]]
 
 
+async def test_step_waits_for_a_stricter_constraint_that_no_schema_shows(shop: Shop) -> None:
+    old = change(ORDER, ("amount: int", "amount: Decimal"), ("total: int", "total: Decimal"))
+    await shop.serve("1", old)
+    run_id = await shop.start(until_step="review", customer="ada", amount="1.25")
+
+    await shop.replace("2", change(old, ("total: Decimal", "total: Decimal = Field(decimal_places=1)")))
+    await shop.approve(run_id)
+
+    assert "decimal place" in await shop.until_refused(run_id, "2")
+    await shop.serve("1")
+    assert await shop.finish(run_id) == "completed"
+
+
 async def test_alias_renames_a_field_and_new_validators_leave_approved_values_alone(shop: Shop) -> None:
     await shop.serve(
         "1", change(ORDER, ("#quote", "note: str = ''\n    tax: int = 0"), ("total=", "note='hi', total="))
