@@ -41,6 +41,7 @@ class ProcessPool:
         self._idle: dict[HandlerProcess, asyncio.TimerHandle] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._recovery: asyncio.Task[None] | None = None
+        self._spare: asyncio.Task[None] | None = None
 
     async def acquire(self) -> HandlerProcess | None:
         """Take the most recently used idle handler process, or start one.
@@ -51,10 +52,13 @@ class ProcessPool:
             child, timer = self._idle.popitem()
             timer.cancel()
             if child.is_alive:
+                self._keep_spare()
                 return child
             self._retire(child)
         started = await self._start()
-        if started is None and self.is_available:
+        if started:
+            self._keep_spare()
+        elif self.is_available:
             self.is_available = False
             self._recovery = self._spawn(self._recover())
         return started
@@ -79,12 +83,24 @@ class ProcessPool:
         """Kill all processes, including busy ones. Idle ones first run their stop hooks."""
         for timer in self._idle.values():
             timer.cancel()
-        if self._recovery:
-            self._recovery.cancel()
+        for task in filter(None, (self._recovery, self._spare)):
+            task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await asyncio.gather(*(child.close() for child in self._members))
 
+    def _keep_spare(self) -> None:
+        """If the files are watched, keep one process idle, because none can start after an edit."""
+
+        async def start_spare() -> None:
+            if not self._idle and (child := await self._start()):
+                self.release(child)
+
+        if self._program.is_edited and (self._spare is None or self._spare.done()):
+            self._spare = self._spawn(start_spare())
+
     async def _start(self) -> HandlerProcess | None:
+        if await self._is_edited():
+            return None
         try:
             child = await HandlerProcess.start(self._program, self._limits, self._lock_fd)
         except Unavailable as error:
@@ -92,7 +108,19 @@ class ProcessPool:
             self.start_error = error.detail
             return None
         self._members.add(child)
+        if await self._is_edited():  # It may have imported the edit.
+            self._retire(child)
+            return None
         return child
+
+    async def _is_edited(self) -> bool:
+        """Return whether a new process would run other code than the release that this worker names."""
+        if self._program.is_edited is None:
+            return False
+        is_edited = await asyncio.to_thread(self._program.is_edited)
+        if is_edited:
+            self.start_error = "The files have been edited, so no process can start until the edit is loaded."
+        return is_edited
 
     async def _recover(self) -> None:
         backoff, child = Backoff(*_RESTART_DELAYS), None

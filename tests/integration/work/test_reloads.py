@@ -14,8 +14,10 @@ import pytest
 from structlog.testing import capture_logs
 
 from runlane.db.connection import Pool
-from runlane.processes.queue_worker import run_queue_worker
+from runlane.processes.queue_worker import register_application, run_queue_worker
 from runlane.settings import Settings
+from runlane.work.runner.pool import ProcessPool
+from runlane.work.runner.process import HandlerProcess, Program
 from runlane_sdk import Client
 from tests.support.waiting import is_process_alive, until
 
@@ -39,6 +41,7 @@ def hold(gate: str):
 @task
 def quick(): return [{version}, os.getpid()]
 """
+FIRST_OUTCOME = "SELECT outcome::text FROM work_attempts WHERE item_id = $1 AND attempt = 1"
 
 
 @dataclass
@@ -94,6 +97,11 @@ class Project:
         log = self.folder / f"{gate}.starts"
         return [int(pid) for pid in log.read_text().split()] if log.exists() else []
 
+    def list_handlers(self) -> list[psutil.Process]:
+        """Return the worker's child processes that have the application's directory."""
+        children = psutil.Process().children()
+        return [each for each in children if each.as_dict(["cwd"])["cwd"] == str(self.folder)]
+
     def open(self, gate: str) -> None:
         (self.folder / gate).touch()
 
@@ -127,6 +135,52 @@ async def test_running_task_finishes_on_old_code_while_new_code_serves(project: 
         (pid,) = project.list_starts("a")
         await until(lambda: not is_process_alive(pid))
         assert (project.folder / f"stopped-{pid}").exists()
+
+
+@pytest.mark.ci
+async def test_version_starts_no_process_that_would_import_an_edit(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loading = asyncio.Event()
+
+    async def load_late(*arguments: Any) -> Program:
+        if project.version > 1:
+            await loading.wait()
+        return await register_application(*arguments)
+
+    monkeypatch.setattr("runlane.processes.queue_worker.register_application", load_late)
+    async with project.serve():
+        (handler,) = project.list_handlers()
+        project.save()
+        handler.kill()
+        await until(lambda: not project.list_handlers())
+        item = await to_thread(project.client.enqueue, "shop.quick", {})
+        await until(lambda: project.pool.fetchval(FIRST_OUTCOME, item.id))
+
+        assert await project.pool.fetchval(FIRST_OUTCOME, item.id) == "released"
+        loading.set()
+        assert (await item.aresult(60))[0] == 2
+
+
+@pytest.mark.ci
+async def test_work_goes_on_beside_a_slow_task_after_a_broken_edit(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    released: list[HandlerProcess] = []
+    release = ProcessPool.release
+
+    def record(pool: ProcessPool, child: HandlerProcess) -> None:
+        release(pool, child)
+        released.append(child)
+
+    monkeypatch.setattr(ProcessPool, "release", record)
+    async with project.serve():
+        await project.hold("a")
+        await until(lambda: len(released) == 2)  # The first process when it started, and then the spare.
+        (project.folder / "shop.py").write_text("def (")
+        await until(project.find_problem)
+
+        assert (await project.run_quick())[0] == 1
 
 
 async def test_saves_and_a_broken_edit_leave_a_running_task_alone(project: Project) -> None:
