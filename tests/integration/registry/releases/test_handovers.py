@@ -151,3 +151,17 @@ paid = order.child("paid", payment)
     await shop.runs.post(f"runs/{new}/cancel")
     assert await shop.finish(new) == "cancelled"
     assert shop.effects == [["1", "charge"], ["2", "refund"]]
+
+
+async def test_parent_stays_open_if_its_child_cannot_follow(shop: Shop) -> None:
+    source = ORDER + 'parent = Workflow("parent")\nparent.child("ordered", order)\n'
+    await shop.serve("1", source)
+    run_id = await shop.start("parent")
+    await until(lambda: shop.pool.fetchval("SELECT true FROM jobs WHERE step_id = 'review'"))
+    await shop.replace("2", change(source, ("-> int", "-> str"), ("result: int", "result: str")))
+
+    refusal = await move(shop, run_id)
+
+    assert refusal["code"] == "run.no_fit"
+    assert "cannot be moved" in refusal["detail"]
+    assert await shop.pool.fetchval("SELECT count(*) FROM job_histories WHERE closed_at IS NULL") == 2

@@ -225,6 +225,8 @@ mail = Workflow("mail")
 @mail.step(queue="mail")
 def send() -> None:
     note("send")
+@task(queue="general")
+def tidy() -> None: ...
 """
     await shop.serve("1", source)
     await shop.serve("2", source, queues=["general"])
@@ -236,6 +238,8 @@ def send() -> None:
     await shop.finish(await shop.start("mail"))
 
     assert shop.effects == [["1", "send"], ["2", "send"]]
+    releases = (await shop.runs.caller.http.get("/v1/releases")).json()["items"]
+    assert releases[1]["is_needed"] is False  # The second worker has not displaced the first one's queue.
 
 
 LOOP = """
@@ -333,6 +337,16 @@ async def test_children_and_fan_outs_take_the_new_types(shop: Shop) -> None:
 
     assert await shop.finish(run_id) == "completed"
     assert shop.effects == [["2", "pay", {"number": 1, "pin": 7}], ["2", "file", {"number": 1, "tip": 0}]]
+
+
+async def test_child_keeps_its_result_type_for_a_step_that_only_the_parents_release_has(shop: Shop) -> None:
+    await shop.serve("1", FAMILY)
+    await shop.start(until_step="review")
+    renamed = change(FAMILY, ("def file", "def archive"))
+    retyped = change(renamed, ("number: int\n    #receipt", "number: str"))
+
+    assert await shop.check(renamed) == [("file", None)]
+    assert await shop.check(retyped) == [("file", None), ("paid", "paid.number")]
 
 
 async def test_waiting_calls_of_tasks_follow_the_same_rule(shop: Shop) -> None:
