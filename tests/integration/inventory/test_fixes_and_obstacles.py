@@ -253,31 +253,41 @@ def list_ended(findings: Mapping[str, Record]) -> dict[str, str]:
     return {label: row["status"] for label, row in findings.items() if row["status"] != "open"}
 
 
-async def test_every_fix_ends_within_15_scans_and_no_obstacle_of_3_days_does(estate: RealEstate) -> None:
-    obstacles = [*OBSTACLES, *LIKE_FIXES]
-    await estate.change({label: weakness.host for label, (weakness, _) in CASES.items()})
+SILENT = ("switched-off", "only-port-dropped", "power-cut")
+"""Hosts that fall silent in the same scan prove nothing, so each of these gets an estate of its own."""
+
+
+@pytest.mark.parametrize("silent", [None, *SILENT])
+async def test_every_fix_ends_within_15_scans_and_no_obstacle_of_3_days_does(
+    estate: RealEstate, silent: str | None
+) -> None:
+    labels = [silent, "file-deleted", "resolver-refuses"] if silent else CASES.keys() - SILENT
+    cases = {label: case for label, case in CASES.items() if label in labels}
+    fixes = {label: status for label, (*_, status) in FIXES.items() if label in cases}
+    obstacles = [label for label in cases if label not in fixes]
+    await estate.change({label: weakness.host for label, (weakness, _) in cases.items()})
     assert list_ended(await scan_next_day(estate)) == {}
 
-    await estate.change({label: changed for label, (_, changed) in CASES.items()})
+    await estate.change({label: changed for label, (_, changed) in cases.items()})
     assert list_ended(await scan_next_day(estate)) == {}
-    verified = {label: status for label, (*_, status) in FIXES.items() if status == VERIFIED}
+    verified = {label: status for label, status in fixes.items() if status == VERIFIED}
     for _ in range(2):
         findings = await scan_next_day(estate)
-        assert list_ended(findings) == verified | dict.fromkeys(LIKE_FIXES, VERIFIED)
+        assert list_ended(findings) == verified | dict.fromkeys(LIKE_FIXES.keys() & cases, VERIFIED)
         # A failed lookup is no deletion, so that site is still scanned.
         assert [label for label, row in findings.items() if not row["status_reason"]] == ["resolver-refuses"]
 
-    await estate.change({label: CASES[label][0].host for label in obstacles})
+    await estate.change({label: cases[label][0].host for label in obstacles})
     findings = await scan_next_day(estate)
     assert list_ended(findings) == verified
     assert [label for label in obstacles if findings[label]["status_reason"]] == []
 
-    # The hosts that are done would only cost time.
-    unsettled = [f"{label}.{ZONE}" for label in FIXES.keys() - verified]
+    # The hosts that are done would only cost time. One stays, to show that the route works.
+    unsettled = [f"{label}.{ZONE}" for label in ("file-deleted", *fixes.keys() - verified)]
     await estate.harness.pool.execute("UPDATE assets SET enabled = value = ANY ($1)", unsettled)
     for _ in range(5, 15):
         assert list_ended(await scan_next_day(estate)) == verified
-    assert list_ended(await scan_next_day(estate)) == {label: status for label, (*_, status) in FIXES.items()}
+    assert list_ended(await scan_next_day(estate)) == fixes
 
 
 async def test_every_fix_ends_at_once_when_its_ticket_is_closed(estate: RealEstate) -> None:

@@ -342,7 +342,7 @@ async def test_baseline_knows_a_moved_key_and_rotated_logs_but_no_second_key(
     ids=["guessed", "linked", "file-linked", "image", "robots", "deep"],
 )
 @pytest.mark.slow
-async def test_listing_gives_one_finding_per_check_and_folder(
+async def test_listing_gives_one_finding_per_tree_and_its_files_one_per_folder(
     shop: Shop, folder: str, front: str, files: dict[str, str]
 ) -> None:
     dumps = {f"{folder}/{name}.sql": DUMP for name in ("shop-1", "shop-2", "year/shop")}
@@ -350,7 +350,7 @@ async def test_listing_gives_one_finding_per_check_and_folder(
     await shop.scan()
 
     found = sorted(row["check_id"] for row in await shop.list_findings())
-    assert found == [*["directory-listing"] * 2, "exposed-log", *["exposed-sql-dump"] * 2]
+    assert found == ["directory-listing", "exposed-log", *["exposed-sql-dump"] * 2]
 
 
 async def test_logs_end_only_when_they_are_gone(shop: Shop) -> None:
