@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import structlog
 
-from runlane_sdk._values.annotations import digest_models, digest_part
+from runlane_sdk._values.annotations import KEY_TYPE, digest_models, digest_part
 from runlane_sdk._values.json_schemas import FORMATS, compile_pattern
 
 log = structlog.get_logger(__name__)
@@ -54,6 +54,8 @@ _BOUNDS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "exclusiveMaximum": operator.lt,
 }
 _CONSTRAINTS: Final = (*_BOUNDS, "multipleOf", "pattern", "format", "enum")
+_LITERAL_PAIRS: Final = [{"Literal", name} for name in ("None", "bool", "int", "str")]
+"""A `Literal` with members of several types can become each of these types, and the reverse."""
 _MAX_TRIALS: Final = 200_000
 """Members of unions that may be tried in vain for one value. Nested unions could otherwise take for ever."""
 
@@ -256,6 +258,12 @@ class Shape:
         key = self._owner.declare({"type": "string", **self._schema["propertyNames"]})
         return key if all(each.json_type == "string" for each in key.shapes) else ANY
 
+    def check_key_type(self, old: "Shape", path: str) -> None:
+        """Raise `Misfit` if both shapes name the type of their keys, and this one has another."""
+        written, wanted = old._schema.get(KEY_TYPE), self._schema.get(KEY_TYPE)
+        if written and wanted and written != wanted:
+            raise Misfit(f"{path}.keys()", f"was stored as {written}, but is now {wanted}.")
+
     @cached_property
     def element(self) -> DeclaredType:
         return self._owner.declare(self._schema.get("items"))
@@ -362,6 +370,8 @@ class Reader:
     def _read_object(self, value: dict[str, Any], old: Shape | None, new: Shape, path: str) -> dict[str, Any]:
         declared = old.fields if old else {}
         defaults = old.defaults if old else {}
+        if old and value:
+            new.check_key_type(old, path)
         kept = {}
         for name, each in (defaults | value).items():
             written = declared.get(name) or (old.extra if old else None)
@@ -407,7 +417,7 @@ def _list_successors(old: Shape, written: DeclaredType, shapes: list[Shape]) -> 
 
     A class that kept its name stays that class, so it is never the renamed version of another member.
     """
-    same = [each for each in shapes if each.name == old.name or "Literal" in (each.name, old.name)]
+    same = [each for each in shapes if each.name == old.name or {each.name, old.name} in _LITERAL_PAIRS]
     others = {each.title for each in written.shapes if each.is_class}
     return [each for each in same if each.title == old.title] or [
         each for each in same if each.title not in others
@@ -503,6 +513,7 @@ class _Comparison:
         if missing := [name for name in lacking if name in new.required]:
             raise Misfit(join_path(path, missing[0]), "is required, but its writer has no such field.")
         if old.extra and new.extra:
+            new.check_key_type(old, path)
             self.check(new.key, old.key if old.key.shapes else _TEXT, f"{path}.keys()")
             self.check(new.extra, old.extra, f"{path}[]")
         elif old.extra and not new.ignores_extra:

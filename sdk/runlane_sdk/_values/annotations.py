@@ -180,6 +180,10 @@ def build_schema(annotation: Any) -> dict[str, Any]:
     return TypeAdapter(annotation).json_schema(schema_generator=_ClosedSchema)
 
 
+KEY_TYPE: Final = "x-key-type"
+"""The keyword under which a declared schema names the Python type of a `dict`'s keys, if that is a scalar."""
+
+
 class _DeclaredSchema(_ClosedSchema):
     """Says what a function can be given. Unlike the server, its process can call a default factory."""
 
@@ -193,6 +197,12 @@ class _DeclaredSchema(_ClosedSchema):
         if getattr(schema["cls"], "__pydantic_config__", {}).get("extra") == "ignore":
             del result["additionalProperties"]
         return result
+
+    def dict_schema(self, schema: core_schema.DictSchema) -> JsonSchemaValue:
+        # JSON writes every key as text, so its schema does not tell `dict[int, X]` from `dict[str, X]`.
+        result = super().dict_schema(schema)
+        key_type = schema.get("keys_schema", {}).get("type")
+        return result | {KEY_TYPE: key_type} if key_type in ("str", "int", "float", "bool") else result
 
     def field_is_required(self, field: Any, total: bool) -> bool:
         return not _is_constant(field["schema"].get("default_factory")) and super().field_is_required(

@@ -26,11 +26,6 @@ def is_same(first: object, second: object) -> bool:
     return json.dumps(first, sort_keys=True) == json.dumps(second, sort_keys=True)
 
 
-def is_same_type(old: Type, new: Type) -> bool:
-    """An enum counts as a constraint on the type of its members."""
-    return old.name == new.name or {old.name, new.name} == {"Tier", "str"}
-
-
 def fill_defaults(value: Any, version: Version, kind: Type) -> Any:
     if isinstance(value, list) and kind.element:
         return [fill_defaults(each, version, kind.element) for each in value]
@@ -55,7 +50,7 @@ class Reading:
         if value is None:
             require(new.is_nullable)
             return None
-        require(is_same_type(old, new) and new.allows(value))
+        require(old.name == new.name and new.allows(value))
         require(new.name != "Tier" or value in self.reader.members)
         if old.element and new.element:
             return [self.read(each, old.element, new.element, f"{path}[]") for each in value]
@@ -82,12 +77,10 @@ class Reading:
         """Return whether every value of a type can be read."""
         if old is None or new is None:
             return old == new
-        if not is_same_type(old, new) or old.is_nullable > new.is_nullable:
+        if old.name != new.name or old.is_nullable > new.is_nullable:
             return False
         if new.name == "Tier":
-            return old.name == "Tier" and set(self.writer.members) <= set(self.reader.members)
-        if old.name == "Tier":
-            return all(map(new.allows, self.writer.members))
+            return set(self.writer.members) <= set(self.reader.members)
         if old.name not in self.writer.models:
             is_within = new.limit is None or (old.limit is not None and old.limit <= new.limit)
             return is_within and self.covers(old.element, new.element)
