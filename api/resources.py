@@ -37,8 +37,8 @@ from runlane.registry.inspection.progress import JobCountCache
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import Permission, check_pepper
 
-LISTENER_POOL_SIZE: Final = 2
-"""One connection for worker control messages and one for live tails."""
+LISTENER_POOL_SIZE: Final = 3
+"""One connection each for scan workers' control messages, live tails and queue workers' announcements."""
 MAX_CONCURRENT_DOWNLOADS: Final = 1
 """Concurrent result downloads per process. Each holds the result of a whole batch in memory."""
 MAX_CONCURRENT_UPLOADS: Final = 3
@@ -60,6 +60,8 @@ class Resources:
     """The runlane_api role, for workspace requests."""
     system_pool: Pool
     """The runlane_system role, for authentication and for worker and platform requests."""
+    listeners: Pool
+    """The same role, for connections that wait for notifications."""
     schema: MigrationCheck
     storage: Storage
     screenshots: Storage
@@ -160,6 +162,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             settings,
             api_pool,
             pool,
+            listeners,
             schema,
             storage,
             storage.screenshot_bucket(),

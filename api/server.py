@@ -12,6 +12,7 @@ from fastapi import FastAPI
 from api.app import create_app
 from api.resources import Resources
 from runlane.maintenance.heartbeats import beating
+from runlane.registry.releases.registrations import admit_forever
 from runlane.settings import Settings
 
 STOP_GRACE_S: Final = 5
@@ -43,8 +44,13 @@ def serve(settings: Settings) -> None:
     _Server(config, app, settings.database_system_url).run()
 
 
+async def _admit_workers(resources: Resources) -> None:
+    await resources.schema.wait()
+    await admit_forever(resources.system_pool, resources.listeners)
+
+
 class _Server(uvicorn.Server):
-    """A server that evaluates the health checks, and at shutdown closes open streams, which never end."""
+    """A server that evaluates the health checks and deploys releases. At shutdown it closes open streams."""
 
     def __init__(self, config: uvicorn.Config, app: FastAPI, database_url: str) -> None:
         super().__init__(config)
@@ -52,12 +58,14 @@ class _Server(uvicorn.Server):
         self._app = app
 
     async def main_loop(self) -> None:
-        monitoring = asyncio.create_task(self._app.state.resources.health.run())
+        resources: Resources = self._app.state.resources
+        loops = [asyncio.create_task(resources.health.run()), asyncio.create_task(_admit_workers(resources))]
         stop = asyncio.Event()
         async with beating(self._database_url, socket.gethostname(), "api", stop):
             await super().main_loop()
             stop.set()
-        monitoring.cancel()
+        for loop in loops:
+            loop.cancel()
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         resources: Resources = self._app.state.resources

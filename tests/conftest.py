@@ -37,6 +37,7 @@ from tests.support.factories import insert_workspace
 from tests.support.reruns import checking_invariants
 from tests.support.servers.sources import WHEELS
 from tests.support.temporal_namespaces import TemporalNamespaces
+from tests.support.work.worker_credentials import CREATE_ROLES
 
 # Time limits fail on a busy machine. With `CI` set, Hypothesis would also ignore `--hypothesis-seed`.
 hypothesis_settings.register_profile(
@@ -252,6 +253,7 @@ async def template(stack: Stack) -> str:
     await admin.execute(f"CREATE DATABASE {TEMPLATE} OWNER runlane")
     # Query plan tests run ANALYZE, which only warns without this privilege.
     await admin.execute("GRANT pg_maintain TO runlane_system")
+    await admin.execute(CREATE_ROLES)
     await admin.close()
     await upgrade(database_url(stack.urls.database_owner, TEMPLATE))
     pool = await open_pool(database_url(stack.urls.database_system, TEMPLATE), size=1)

@@ -102,12 +102,13 @@ async def list_releases(
 
 @router.post("/releases/rollback", responses=problems(NotFound, Conflict))
 async def roll_back(access: WorkspaceAdmin, resources: AppResources, body: Rollback) -> RolledBack:
-    """Make another release of an application current. Open runs keep their release."""
-    limit = None if access.principal.has(Permission.PLATFORM_ADMIN) else access.workspace_id
+    """Make another release of an application current in this workspace. Open runs keep their release."""
     audit = access.audit_context(body.reason)
     async with resources.system_connection(access.workspace_id) as conn:
         async with conn.transaction():
-            release = await activation.roll_back(conn, limit, body.application, body.to, audit)
+            (release,) = await activation.roll_back(
+                conn, access.workspace_id, body.application, body.to, audit
+            )
         found = await check.check_release(conn, access.workspace_id, release.name)
     return RolledBack(release=release.name, check=found.to_check())
 
@@ -125,11 +126,12 @@ async def check_code(access: ReadRuns, resources: AppResources, body: CodeToChec
 
 @router.post("/platform/releases/rollback", responses=problems(NotFound, Conflict))
 async def roll_back_everywhere(access: PlatformAdmin, resources: AppResources, body: Rollback) -> RolledBack:
-    """Make another release current, for an application that has workflows in several workspaces."""
+    """Make another release current, in every workspace that has that release of the application."""
     audit = access.audit_context(body.reason)
     async with resources.system_connection(None) as conn, conn.transaction():  # The check must not delay it.
-        release = await activation.roll_back(conn, None, body.application, body.to, audit)
-    return RolledBack(release=release.name, check=await check.check_everywhere(access.conn, release.name))
+        releases = await activation.roll_back(conn, None, body.application, body.to, audit)
+    found = await check.check_everywhere(access.conn, {each.workspace_id: each.name for each in releases})
+    return RolledBack(release=releases[0].name, check=found)
 
 
 @router.get("/held-events")

@@ -347,7 +347,8 @@ async def _check_work_queue(site: Installation) -> str:
             "and then run `runlane admin restored --release`."
         )
     problems = [
-        f"The task {task} never starts, because no workspace is named {name}. Correct its `workspace=`."
+        f"The task {task} never starts, because its worker has no workspace {name}. "
+        "Correct its `workspace=`, or the worker's credential."
         for task, name in site.snapshot.tasks_without_workspace
     ]
     unclaimed = [

@@ -29,6 +29,7 @@ from runlane.registry.lifecycle.blocked_reasons import BlockCode, has_reason_sql
 from runlane.work.queries import UnclaimedKind, find_unclaimed_kinds
 from runlane.work.states import is_held_sql
 from runlane.work.triggers import select_workspaces
+from runlane.work.worker_scopes import serves_sql
 from runlane.workspaces.api_keys import Permission
 
 MAX_SILENCE: Final = timedelta(seconds=60)
@@ -73,10 +74,11 @@ FROM job_histories h JOIN workspaces s ON s.id = h.workspace_id AND s.deleted_at
 WHERE h.closed_at IS NULL AND {has_reason_sql("h", BlockCode.NO_WORKER)} ORDER BY s.id, h.id
 """
 
-_TASKS_WITHOUT_WORKSPACE: Final = """
+_TASKS_WITHOUT_WORKSPACE: Final = f"""
 SELECT DISTINCT k.name, k.spec ->> 'workspace' AS workspace FROM work_kinds k
 WHERE k.live_until > statement_timestamp() AND k.spec ->> 'workspace' <> '*' AND NOT EXISTS (
-  SELECT FROM workspaces w WHERE w.deleted_at IS NULL AND k.spec ->> 'workspace' IN (w.name, w.id::text))
+  SELECT FROM workspaces w WHERE w.deleted_at IS NULL AND k.spec ->> 'workspace' IN (w.name, w.id::text)
+    AND {serves_sql("k", "w.id")})
 """
 
 # Runlane's own sessions wait for each other under load.

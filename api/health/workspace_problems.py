@@ -32,6 +32,7 @@ from runlane.scanning.tools.outcomes import JobReason
 from runlane.work.kinds import SYNC_SOURCE
 from runlane.work.states import has_paused_run_sql, is_held_sql, runnable_sql, running_sql
 from runlane.work.triggers import find_overrunning
+from runlane.work.worker_scopes import serves_sql
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
@@ -172,10 +173,11 @@ _UNSERVED_RELEASES: Final = f"""
 SELECT d.workspace_id, 'definition/' || min(d.id::text), r.name, concat(
   'To roll back, run `runlane workflow rollback ' || r.application || ' --to ' || r.previous || '`. ',
   'No running worker has its version of ', string_agg(d.name, ', ' ORDER BY d.name)), NULL
-FROM workflow_definitions d JOIN releases r ON r.name = d.release
+FROM workflow_definitions d
+JOIN workspace_releases r ON (r.workspace_id, r.name) = (d.workspace_id, d.release)
 WHERE d.deleted_at IS NULL AND r.current_since < {_RESTARTED_SINCE}
   AND NOT EXISTS (SELECT {workers_sql("d", _RESTARTED_SINCE)})
-GROUP BY d.workspace_id, r.name
+GROUP BY d.workspace_id, r.workspace_id, r.name
 """
 
 _REMOVED_TRIGGERS: Final = f"""
@@ -270,7 +272,7 @@ SELECT t.workspace_id, 'work_item/' || t.item_id, t.kind, CASE
       AND limit_name = ANY (t.kind || ARRAY(
         SELECT 'shared/' || (shared ->> 'name')
         FROM work_kinds k, jsonb_array_elements(k.spec -> 'limits') shared
-        WHERE k.name = t.kind)))
+        WHERE k.name = t.kind AND {serves_sql("k", "t.workspace_id")})))
     THEN CASE WHEN t.due_at < {_HELD_SINCE} THEN 'A rate limit has held them for days' END
   WHEN (SELECT id FROM work_items
         WHERE archived_at IS NULL AND ended_at > {_STALLED_SINCE} AND lane = t.lane
@@ -281,8 +283,9 @@ SELECT t.workspace_id, 'work_item/' || t.item_id, t.kind, CASE
   END, {_LAST_DONE}
 FROM oldest t
 JOIN LATERAL (
-  SELECT array_agg(worker) AS workers FROM work_kinds
+  SELECT array_agg(worker) AS workers FROM work_kinds k
   WHERE name = t.kind AND live_until > statement_timestamp() AND (lanes = '{{}}' OR t.lane = ANY (lanes))
+    AND {serves_sql("k", "t.workspace_id")}
 ) live ON live.workers IS NOT NULL
 LEFT JOIN LATERAL (
   SELECT id, kind FROM work_items WHERE workspace_id = t.workspace_id AND status = 'running' AND lane = t.lane

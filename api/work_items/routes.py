@@ -65,7 +65,7 @@ async def enqueue_work_items(
     conn = access.conn
 
     async def create() -> StoredResponse:
-        kinds = await load_kinds(conn, {item.kind for item in body.items})
+        kinds = await load_kinds(conn, access.workspace_id, {item.kind for item in body.items})
         items = await run_in_thread(
             access.workspace_id,
             lambda: _validate_items(kinds, body.items, access),
@@ -94,7 +94,8 @@ async def count_work_items(access: ReadWorkItems) -> WorkCounts:
 async def list_work_kinds(access: ReadWorkItems, resources: AppResources) -> Items[WorkKindInfo]:
     """List the kinds of work item: built-in ones, and those that applications have registered."""
     hidden = await list_foreign_steps(access.conn, access.workspace_id)
-    kinds = {name: kind for name, kind in (await load_kinds(access.conn)).items() if name not in hidden}
+    known = await load_kinds(access.conn, access.workspace_id)
+    kinds = {name: kind for name, kind in known.items() if name not in hidden}
     return Items(items=_describe_kinds(kinds, resources.settings.work_limits))
 
 

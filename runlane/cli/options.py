@@ -73,6 +73,17 @@ AppDir = Annotated[
 Reload = Annotated[
     bool, typer.Option("--reload", help="Reload the workflows and tasks when their files change.")
 ]
+WorkerWorkspaces = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--workspace",
+        metavar="NAME",
+        help="A workspace that the application's workers serve. Repeatable. Not needed if there is only one.",
+    ),
+]
+AllWorkspaces = Annotated[
+    bool, typer.Option("--all-workspaces", help="Let them serve all workspaces, including future ones.")
+]
 AppPython = Annotated[
     str | None,
     typer.Option(

@@ -5,11 +5,12 @@ import re
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 from uuid import UUID
 
 import httpx2
@@ -25,23 +26,28 @@ from runlane.cli.client import (
     write_profile,
 )
 from runlane.cli.commands.processes import migrate_database
+from runlane.cli.local_credential import ensure_local_credential
 from runlane.cli.output import note
 from runlane.cli.seed import Seeded, register_connectors, seed_workspace
 from runlane.cli.startup import check_values
 from runlane.core.errors import Unavailable
 from runlane.core.processes import python_argv
-from runlane.db.connection import open_connection
+from runlane.db.connection import open_connection, open_transaction
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.local.embedded.fork_server import ForkServer
 from runlane.local.embedded.processes import ProcessSpec
 from runlane.local.embedded.services import check_listening
 from runlane.local.embedded.state import STOP_GRACE_S
 from runlane.local.embedded.supervisor import Stack
+from runlane.processes.queue_worker import load_configured_application
 from runlane.registry.fleet.service import WorkerStatus
+from runlane.registry.releases.registrations import try_out
 from runlane.scanning.worker.commands import load_commands
 from runlane.scanning.worker.credentials import delete_credential
 from runlane.settings import Settings, describe_unknown_variables
 from runlane.work.applications import LIVE_FOR
+from runlane.work.credentials import WorkspaceChoice, build_url, split_url
+from runlane.work.worker_scopes import load_own_scope
 
 PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
     "api": ("admin", "serve", "api"),
@@ -53,6 +59,8 @@ PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
     "scan": ("worker", "scan"),
 }
 """CLI arguments of each process, by name."""
+BUILT_IN_WORKER: Final = "built-in"
+"""The process for Runlane's own tasks, if `work` is an application's worker."""
 
 PRELOADED_MODULES: Final = (
     "runlane.cli",
@@ -60,17 +68,18 @@ PRELOADED_MODULES: Final = (
     "lanes.runner",
     "runlane.processes.gateway.server",
     "runlane.processes.queue_worker",
+    "runlane.processes.built_in_tasks",
     "runlane.scanning.worker.worker",
     "runlane.processes.temporal_workers",
     "uvloop",
 )
 SERVER_ONLY_VARIABLES: Final = tuple(
     f"RUNLANE_{name.upper()}"
-    for name, field in Settings.model_fields.items()
-    if field.annotation is SecretStr
+    for name, setting in Settings.model_fields.items()
+    if setting.annotation is SecretStr
     or re.fullmatch(r"database_\w*url|redis_url|temporal_address|temporal_tls_\w+_file", name)
 )
-"""Server settings that the local scan worker must not inherit, since a remote one would not have them."""
+"""Server settings that the scan worker and the application's worker must not inherit."""
 _TIMEOUT_S: Final = 3.0
 
 
@@ -89,6 +98,8 @@ class PlatformOptions:
     python: str = ""
     reload: bool = False
     """This and `python` are the queue worker's options of the same names."""
+    workspaces: WorkspaceChoice = field(default_factory=WorkspaceChoice)
+    """Those that the application's worker serves."""
     enable_noop: bool = False
     """Let runs use the tool for tests, which can hang or flood a scan worker."""
     entry_point: str = "runlane.cli"
@@ -140,20 +151,33 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         seeded = await _seed(options, settings)
         if manifests := [command.manifest for command in commands.values()]:
             await register_connectors(settings, UUID(seeded.profile.workspace_id), manifests)
-        if settings.work_apps:  # Report the application's errors here, and not in a worker's log.
-            from runlane.processes.queue_worker import register_application
-
-            await register_application(settings, options.python)
-        await _start_processes(stack, options, seeded)
+        worker_url = settings.database_worker_url
+        if options.workspaces or (settings.work_apps and not worker_url):
+            worker_url = await ensure_local_credential(settings, stack.folder, options.workspaces)
+        if settings.work_apps:
+            await _check_application(settings, options.python, worker_url)
+        await _start_processes(stack, options, seeded, worker_url if settings.work_apps else "")
         yield Platform(stack, settings, seeded.profile)
 
 
-async def _start_processes(stack: Stack, options: PlatformOptions, seeded: Seeded) -> None:
+async def _check_application(settings: Settings, python: str, worker_url: str) -> None:
+    """Raise the application's errors here, because otherwise only its worker's log would have them."""
+    program = await load_configured_application(settings, python)
+    async with open_connection(worker_url) as conn:
+        scope = await load_own_scope(conn)
+    async with open_transaction(settings.database_system_url, "runlane-cli") as conn:
+        await try_out(conn, program, scope, urlsplit(worker_url).username or "")
+
+
+async def _start_processes(stack: Stack, options: PlatformOptions, seeded: Seeded, worker_url: str) -> None:
+    """Start the processes. `worker_url` is the credential of the application's worker, if there is one."""
+    has_two_workers = worker_url and "work" in options.processes
+    names = (*options.processes, BUILT_IN_WORKER) if has_two_workers else options.processes
     try:
         async with asyncio.TaskGroup() as group:
             group.create_task(stack.start_temporal_ui(), name="start-temporal-ui")
-            for name in options.processes:
-                spec = _spec(name, stack, options, seeded)
+            for name in names:
+                spec = _spec(name, stack, options, seeded, worker_url)
                 group.create_task(stack.start_process(spec), name=f"start-{name}")
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
@@ -175,21 +199,30 @@ async def _seed(options: PlatformOptions, settings: Settings) -> Seeded:
     return seeded
 
 
-def _spec(name: str, stack: Stack, options: PlatformOptions, seeded: Seeded) -> ProcessSpec:
+def _spec(
+    name: str, stack: Stack, options: PlatformOptions, seeded: Seeded, worker_url: str = ""
+) -> ProcessSpec:
     profile = seeded.profile
     port = str(stack.port("api"))
     env = {"RUNLANE_API_URL": profile.api_url, "RUNLANE_API_PORT": port, "PYTHONUNBUFFERED": "1"}
     settings = _settings(stack.environment())
     if first_port := settings.metrics_port:
-        env["RUNLANE_METRICS_PORT"] = str(first_port + list(PROCESSES).index(name))
+        env["RUNLANE_METRICS_PORT"] = str(first_port + [*PROCESSES, BUILT_IN_WORKER].index(name))
     ready: Callable[[], Awaitable[None]] | None = None
-    argv = python_argv(options.entry_point, *PROCESSES[name])
+    argv = python_argv(options.entry_point, *PROCESSES["work" if name == BUILT_IN_WORKER else name])
     if name == "api":
         ready = ApiProbe(profile).ready
     elif name == "gateway":
         ready = partial(check_listening, settings.gateway_port)
-    elif name == "work":
-        ready = partial(_check_deployed, settings, datetime.now(UTC)) if settings.work_apps else None
+    elif name == BUILT_IN_WORKER:
+        env["RUNLANE_WORK_APPS"] = ""
+    elif name == "work" and worker_url:
+        ready = partial(_check_deployed, settings, datetime.now(UTC)) if "api" in options.processes else None
+        env |= dict.fromkeys(SERVER_ONLY_VARIABLES, "")
+        env["RUNLANE_DATABASE_WORKER_URL"] = worker_url
+        env["RUNLANE_TEMPORAL_ADDRESS"] = settings.temporal_address  # Leaves the sweeps to Temporal.
+        if direct_url := settings.database_direct_url:
+            env["RUNLANE_DATABASE_DIRECT_URL"] = build_url(direct_url, *split_url(worker_url))
         argv += ("--python", options.python) if options.python else ()
         argv += ("--reload",) if options.reload else ()
     elif name == "scan":
@@ -200,6 +233,8 @@ def _spec(name: str, stack: Stack, options: PlatformOptions, seeded: Seeded) -> 
             env["RUNLANE_GATEWAY_PUBLIC_ADDRESS"] = f"127.0.0.1:{settings.gateway_port}"
             env["RUNLANE_S3_PUBLIC_URL"] = settings.s3_endpoint
     drain_s = {"work": settings.queue_drain_s, "scan": settings.scan_drain_s}.get(name, 0)
+    if name == BUILT_IN_WORKER:
+        drain_s = settings.queue_drain_s
     # A stopping scan worker releases its jobs through the API and reports its batches through the gateway.
     stops_last = name in {"api", "gateway"}
     return ProcessSpec(name, argv, env, ready, stop_grace_s=drain_s + STOP_GRACE_S, stops_last=stops_last)
@@ -207,7 +242,8 @@ def _spec(name: str, stack: Stack, options: PlatformOptions, seeded: Seeded) -> 
 
 async def _check_deployed(settings: Settings, started_at: datetime) -> None:
     """Raise `Unavailable` until the queue worker is ready, so that the first run uses its release."""
-    statement = "SELECT EXISTS (SELECT FROM release_workers WHERE live_until > $1)"
+    statement = """SELECT EXISTS (
+      SELECT FROM release_workers WHERE live_until > $1 AND answered_at IS NOT NULL AND refusal IS NULL)"""
     with suppress(*DRIVER_ERRORS):
         async with open_connection(settings.database_system_url) as conn:
             if await conn.fetchval(statement, started_at + LIVE_FOR):

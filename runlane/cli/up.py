@@ -33,10 +33,10 @@ from runlane.knowledge.feeds.model import FEEDS
 from runlane.local.embedded.errors import StackError
 from runlane.local.embedded.processes import rotate_log
 from runlane.local.embedded.selection import WHEELS_NOTICE, uses_wheels
+from runlane.processes.queue_worker import RELOAD_LOOP
 from runlane.registry.definitions.service import list_definition_names
 from runlane.registry.releases import activation
 from runlane.registry.releases.queries import format_rollback, list_releases
-from runlane.registry.releases.registrations import RELOAD_LOOP
 from runlane.telemetry.logs import configure
 from runlane.work.runner.programs import find_python
 from runlane.workspaces.members import OPERATORS
@@ -167,7 +167,9 @@ async def _print_notices(
     parked = await parking.list_parked(conn)
     releases = await list_releases(conn, platform.workspace_id, is_complete=False)
     lines = [
-        f"error: {each.error}" for each in parked if each.loop in (RELOAD_LOOP.name, activation.LOOP.name)
+        f"error: {each.error}"
+        for each in parked
+        if each.loop.startswith((RELOAD_LOOP.name, activation.LOOP.name))
     ]
     for each in () if lines else releases:  # The release is printed again once the errors are gone.
         if each.workers and each.is_current:

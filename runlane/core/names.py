@@ -58,7 +58,13 @@ WORK_CHANNEL: Final = "runlane_work"  # Wakes idle queue workers.
 WORK_PAUSES_CHANNEL: Final = "runlane_work_pauses"  # Makes queue workers release what they have prefetched.
 WORK_STOPS_CHANNEL: Final = "runlane_work_stops"  # Makes queue workers recheck their leases.
 WORK_KINDS_CHANNEL: Final = "runlane_work_kinds"  # Makes queue workers read the versions of their kinds.
+RELEASES_CHANNEL: Final = "runlane_releases"  # Wakes the API when a queue worker has announced its code.
 WORKERS_CHANNEL: Final = "runlane_workers"  # The id of a scan worker whose row gateways must reload.
+SERVER_CHANNELS: Final = (CONTROL_CHANNEL, TAILS_CHANNEL)
+"""The channels whose messages applications' workers must not read or forge. See `runlane.db.listener`."""
+
+WORKER_ROLE_PREFIX: Final = "runlane_worker_"
+"""Followed by the name of a credential, this is the PostgreSQL role of an application's workers."""
 
 # S3 buckets
 RESULTS_BUCKET: Final = "job-results"  # Source: job registry specification, "Results".
@@ -311,9 +317,17 @@ def event_id(event_type: str, subject: str, ordinal: int | str = 0) -> UUID:
 
 def event_id_bytes(event_type: str, subject: str, ordinal: int | str) -> bytearray:
     """Return `event_id(...).bytes` without the cost of creating a `UUID`."""
-    # Equal to `uuid.uuid5`, but faster. Source: RFC 9562, section 5.5.
+    # Equal to `uuid.uuid5` apart from the version, but faster. Source: RFC 9562, section 5.5.
     name = f"{event_type}/{subject}/{ordinal}".encode()
     value = bytearray(sha1(_EVENT_NAMESPACE + name, usedforsecurity=False).digest()[:16])
-    value[6] = value[6] & 0x0F | 0x50  # Version 5.
+    # Applications' workers may write only IDs of version 8. So they cannot use up the ID of another event,
+    # which consumers would then discard as a duplicate.
+    value[6] = value[6] & 0x0F | (0x80 if _is_from_queue_worker(event_type, ordinal) else 0x50)
     value[8] = value[8] & 0x3F | 0x80  # The standard variant.
     return value
+
+
+def _is_from_queue_worker(event_type: str, ordinal: int | str) -> bool:
+    if event_type == "operator.acted":
+        return str(ordinal).startswith("work.cancel/")
+    return event_type.startswith(("work_item.", "application.emitted", "workflow.trigger.stopped"))

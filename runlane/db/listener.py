@@ -1,10 +1,13 @@
 """Listen for PostgreSQL notifications (LISTEN/NOTIFY).
 
 Notifications sent while the connection is down are lost, so they must never be the only record of a change.
+
+PostgreSQL lets every role listen and notify on any channel whose name it knows. The names of the
+`SERVER_CHANNELS` therefore end with a secret that applications' workers cannot read.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -12,6 +15,7 @@ from typing import Final, TypeAlias
 
 import structlog
 
+from runlane.core import names
 from runlane.core.backoff import Backoff, pause
 from runlane.db import parking
 from runlane.db.connection import Connection, Pool
@@ -25,6 +29,15 @@ PROBE_INTERVAL_S: Final = 5.0
 
 Handler: TypeAlias = Callable[[str], Awaitable[None] | None]
 """Handles one payload. Raises ValueError if it is malformed: any database user can send a notification."""
+
+
+_FULL_NAME: Final = "SELECT $1::text || '_' || secret FROM channel_secret"
+_NOTIFY_SERVERS: Final = f"SELECT pg_notify(({_FULL_NAME}), each) FROM unnest($2::text[]) AS each"  # noqa: S608
+
+
+async def notify_servers(conn: Connection, channel: str, payloads: Sequence[str]) -> None:
+    """Send notifications on one of the `SERVER_CHANNELS` when the transaction commits."""
+    await conn.execute(_NOTIFY_SERVERS, channel, payloads)
 
 
 @asynccontextmanager
@@ -43,6 +56,8 @@ async def listening(
     def on_termination(_conn: object) -> None:
         callback(None)
 
+    if channel in names.SERVER_CHANNELS:
+        channel = await conn.fetchval(_FULL_NAME, channel)
     conn.add_termination_listener(on_termination)
     await conn.add_listener(channel, on_notification)
     try:

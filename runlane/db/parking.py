@@ -21,6 +21,7 @@ import structlog
 
 from runlane.core.errors import Refused, Unavailable
 from runlane.core.json_values import clean_text
+from runlane.core.names import WORKER_ROLE_PREFIX
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection, Pool
@@ -76,20 +77,24 @@ class _Rollback(Exception):
     """Ends a trial's transaction."""
 
 
-_PARK: Final = """
+# PostgreSQL lets a credential write only the loops that end with its role, so it can hold back nobody else.
+_OWN: Final = f"""|| CASE WHEN starts_with(session_user, '{WORKER_ROLE_PREFIX}')
+  THEN ' of ' || session_user ELSE '' END"""
+
+_PARK: Final = f"""
 WITH next AS (
   SELECT attempts + 1 AS attempts,
     clock_timestamp() + least($first_delay::interval * 2 ^ least(attempts, 10), $max_delay) AS retry_at
   FROM (SELECT coalesce(max(attempts), 0) AS attempts FROM parked_units
-        WHERE loop = $loop AND unit = $unit AND expires_at > clock_timestamp()) earlier
+        WHERE loop = $loop {_OWN} AND unit = $unit AND expires_at > clock_timestamp()) earlier
 )
 INSERT INTO parked_units (loop, unit, error, attempts, retry_at, expires_at)
-SELECT $loop, $unit, $error, attempts, retry_at, retry_at + 2 * $interval::interval FROM next
+SELECT $loop {_OWN}, $unit, $error, attempts, retry_at, retry_at + 2 * $interval::interval FROM next
 ON CONFLICT (loop, unit) DO UPDATE SET error = excluded.error, attempts = excluded.attempts,
   retry_at = excluded.retry_at, expires_at = excluded.expires_at
 """
 
-_UNPARK: Final = "DELETE FROM parked_units WHERE loop = $1 AND unit = ANY ($2::text[])"
+_UNPARK: Final = f"DELETE FROM parked_units WHERE loop = $1 {_OWN} AND unit = ANY ($2::text[])"
 
 # A command has a due time and an error of its own, so it is parked in its row. See `commands.park`.
 _LIST: Final = f"""
@@ -105,17 +110,18 @@ ORDER BY loop, unit
 def is_due_sql(loop: Loop, unit: str) -> str:
     """Build the condition that the unit named by the SQL expression `unit` is not waiting for a retry."""
     return f"""({unit})::text <> ALL (ARRAY(
-  SELECT unit FROM parked_units WHERE loop = '{loop.name}' AND retry_at > statement_timestamp()))"""
+  SELECT unit FROM parked_units WHERE loop = '{loop.name}' {_OWN} AND retry_at > statement_timestamp()))"""
 
 
 def is_parked_sql(loop: Loop, unit: str) -> str:
     """Build the condition that the unit named by the SQL expression `unit` has an error to forget."""
-    return f"({unit})::text = ANY (ARRAY(SELECT unit FROM parked_units WHERE loop = '{loop.name}'))"
+    return f"""({unit})::text = ANY (ARRAY(
+  SELECT unit FROM parked_units WHERE loop = '{loop.name}' {_OWN}))"""
 
 
 def unpark_sql(loop: Loop, units: str) -> str:
     """Build the statement that forgets the errors of the units which the query `units` names."""
-    return f"DELETE FROM parked_units WHERE loop = '{loop.name}' AND unit = ANY(ARRAY({units}))"
+    return f"DELETE FROM parked_units WHERE loop = '{loop.name}' {_OWN} AND unit = ANY(ARRAY({units}))"
 
 
 @asynccontextmanager
@@ -240,7 +246,7 @@ async def unpark(conn: Connection, loop: Loop, units: Sequence[object]) -> None:
 
 async def unpark_all(conn: Connection, loop: Loop) -> None:
     """Forget a loop's errors, after a pass over all its units had none."""
-    await conn.execute("DELETE FROM parked_units WHERE loop = $1", loop.name)
+    await conn.execute(f"DELETE FROM parked_units WHERE loop = $1 {_OWN}", loop.name)
 
 
 async def report_loop_failure(pool: Pool, name: str, error: Exception) -> None:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
+from runlane.core.names import WORKER_ROLE_PREFIX
 from runlane.db import query
 from runlane.db.connection import Connection
 
@@ -51,14 +52,14 @@ async def can_see_all_transactions(conn: Connection) -> bool:
 
 
 _DESCRIBE: Final = """
-SELECT current_setting('server_version_num')::int / 10000, rolsuper OR rolbypassrls
+SELECT current_setting('server_version_num')::int / 10000, rolname, rolsuper OR rolbypassrls
 FROM pg_roles WHERE rolname = current_user
 """
 
 
 async def find_role_problem(conn: Connection, setting: str) -> str | None:
     """Return why this server or role does not suit a setting such as `database_api_url`, with a remedy."""
-    ((major, bypasses_rls),) = await conn.fetch(_DESCRIBE)
+    ((major, role, bypasses_rls),) = await conn.fetch(_DESCRIBE)
     if major < MINIMUM_POSTGRES:
         return (
             f"The server is PostgreSQL {major}. Use version {MINIMUM_POSTGRES} or later. "
@@ -66,6 +67,11 @@ async def find_role_problem(conn: Connection, setting: str) -> str | None:
         )
     if setting == "database_api_url" and bypasses_rls:
         return "Its role bypasses the row-level security that separates workspaces. Use runlane_api."
+    is_worker = role.startswith(WORKER_ROLE_PREFIX) and not bypasses_rls
+    if setting == "database_worker_url" and not is_worker:
+        return f"Its role {role} is not a worker's. Use the URL from `runlane admin credential create`."
+    if setting == "database_direct_url" and is_worker:
+        return None
     if setting in ("database_system_url", "database_direct_url") and not bypasses_rls:
         return "Its role lacks BYPASSRLS. Use runlane_system."
     return None

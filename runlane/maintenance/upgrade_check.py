@@ -53,8 +53,14 @@ async def require_upgradable(conn: Connection, revision: str | None, revisions: 
         revisions: The revisions of this release, newest first.
 
     Raises:
-        Conflict: `upgrade.too_old`, `upgrade.old_runs` or `upgrade.old_workers`.
+        Conflict: `upgrade.roles`, `upgrade.too_old`, `upgrade.old_runs` or `upgrade.old_workers`.
     """
+    if not await conn.fetchval("SELECT to_regrole('runlane_worker') IS NOT NULL"):
+        detail = (
+            "The database role runlane_worker is missing. The database was not changed. Run this version's "
+            "postgres-init.sql as described in docs/operations/managed-services.md, and then migrate again."
+        )
+        raise Conflict(detail, code="upgrade.roles")
     if revision not in revisions[revisions.index(PREVIOUS_REVISION) :]:
         return
     async with conn.transaction(readonly=True):

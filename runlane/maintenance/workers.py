@@ -24,6 +24,7 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.listener import notify_servers
 from runlane.db.tables import api_replicas
 from runlane.registry.fleet.presence import handle_lost_workers
 from runlane.registry.fleet.routing import worker_queue_sql
@@ -86,8 +87,6 @@ _FIND_FLAGGED: Final = (
     "SELECT id, not_polling FROM workers WHERE id = ANY($1::uuid[]) AND not_polling <> '{}'"
 )
 
-_NOTIFY_WORKERS: Final = f"SELECT pg_notify('{names.CONTROL_CHANNEL}', n) FROM unnest($1::text[]) AS u (n)"
-
 
 async def find_not_polling(conn: Connection, after: UUID, limit: int, poll_s: float) -> list[UUID]:
     """Find scan workers that appear to have stopped polling Temporal for jobs.
@@ -113,8 +112,9 @@ async def handle_not_polling(conn: Connection, worker_ids: Sequence[UUID], poll_
         await query.fetch_records(conn, _MARK_NOT_POLLING_OFFLINE, ids=list(worker_ids), poll_s=poll_s),
         "not_polling",
     )
-    await conn.execute(
-        _NOTIFY_WORKERS,
+    await notify_servers(
+        conn,
+        names.CONTROL_CHANNEL,
         [
             _renew_polls_message(row["id"], row["not_polling"])
             for row in await conn.fetch(_FIND_FLAGGED, worker_ids)

@@ -5,14 +5,12 @@ results, runs sweeps and sends events to integrations.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from importlib.metadata import version
-from typing import TypeVar
 
-import asyncpg
 import structlog
 from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.client import Client
@@ -39,8 +37,14 @@ from runlane.core.tasks import run_supervised, unless_stopped
 from runlane.db.connection import Pool, open_pool
 from runlane.db.errors import is_transient
 from runlane.db.parking import report_loop_failure
-from runlane.maintenance.db_health import is_writable
 from runlane.processes import command_relay
+from runlane.processes.database import (
+    MAX_RETRY_DELAY,
+    MIN_RETRY_DELAY,
+    connect_database,
+    monitor_database,
+    retry_forever,
+)
 from runlane.registry.lifecycle.metrics import initialize_job_metrics, initialize_run_metrics
 from runlane.settings import Settings
 from runlane.telemetry import health
@@ -49,7 +53,7 @@ from workflows.schedule_reconciliation import reconcile_schedules
 from workflows.sweep_schedules import create_missing_schedules, ensure_schedules
 
 log = structlog.get_logger(__name__)
-ConnectedT = TypeVar("ConnectedT")
+_CONNECTION_ERRORS = (OSError, RuntimeError, RPCError)
 
 CORE_SLOTS = 32
 MAX_WORKFLOW_POLLS = 10
@@ -65,8 +69,6 @@ SCHEDULE_CHECK_INTERVAL_S = 30.0
 BUILD_ID = version("runlane")
 """By default Temporal hashes every loaded module, which takes 0.3 s and copies 20 MiB of shared memory."""
 SHUTDOWN_GRACE = timedelta(seconds=10)
-MIN_RETRY_DELAY = timedelta(milliseconds=100)
-MAX_RETRY_DELAY = timedelta(seconds=2)
 
 RUNNER = UnsandboxedWorkflowRunner()
 """The SDK's sandbox reloads the workflow's modules for each run and is entered for each payload, which
@@ -76,35 +78,11 @@ doubles this worker's CPU time. Its purpose is to detect nondeterministic code, 
 
 async def connect_temporal(settings: Settings) -> Client:
     """Connect to Temporal, retrying indefinitely."""
-    return await _retry_forever(
-        "temporal", lambda: temporal.connect(settings.temporal, data_converter=DATA_CONVERTER)
+    return await retry_forever(
+        "temporal",
+        lambda: temporal.connect(settings.temporal, data_converter=DATA_CONVERTER),
+        _CONNECTION_ERRORS,
     )
-
-
-async def connect_database(settings: Settings, name: str, planner: Mapping[str, str] | None = None) -> Pool:
-    """Open a connection pool for the privileged `runlane_system` database role, retrying until it succeeds.
-
-    `planner` holds PostgreSQL query planner settings to apply to each connection. If it is given, the pool
-    connects to PostgreSQL directly, because a pooler such as PgBouncer would lose session settings.
-    """
-    url = settings.session_database_url if planner else settings.database_system_url
-    return await _retry_forever(
-        "postgresql",
-        lambda: open_pool(url, size=settings.database_pool_size, name=name, min_size=1, planner=planner),
-    )
-
-
-async def _retry_forever(server: str, connect: Callable[[], Awaitable[ConnectedT]]) -> ConnectedT:
-    backoff = Backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
-    while True:
-        try:
-            return await connect()
-        except (OSError, RuntimeError, RPCError, asyncpg.PostgresError) as error:
-            pause_s = backoff.next().total_seconds()
-            log.warning(
-                "server_unavailable", server=server, error=str(error)[:200], retry_s=round(pause_s, 2)
-            )
-            await asyncio.sleep(pause_s)
 
 
 async def run_core(settings: Settings, stop: asyncio.Event) -> None:
@@ -153,7 +131,7 @@ async def maintain_schedules(settings: Settings) -> None:
     workflow, because such a workflow could not restore its own schedule.
     """
     client = await connect_temporal(settings)
-    await _retry_forever("temporal", lambda: ensure_schedules(client))
+    await retry_forever("temporal", lambda: ensure_schedules(client), _CONNECTION_ERRORS)
     log.info("sweeps_scheduled")
 
     async def keep_checking() -> None:
@@ -247,18 +225,6 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
             build_id=BUILD_ID,
         )
         await _serve(worker, pool, "deliveries", stop.wait())
-
-
-def monitor_database(pool: Pool) -> AbstractContextManager[None]:
-    """Make this process's readiness check require that `pool` can write, until the `with` block ends."""
-
-    async def check() -> list[str]:
-        if pool.get_size() == pool.get_max_size() and not pool.get_idle_size():
-            return []  # Busy. The watchdog closes connections that are dead.
-        async with pool.acquire() as conn:
-            return [] if await is_writable(conn) else ["postgresql.read_only"]
-
-    return health.register_check("postgresql", check)
 
 
 @contextmanager

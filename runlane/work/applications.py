@@ -2,7 +2,8 @@
 """Registration of the kinds that each queue worker has loaded from an application.
 
 Workers with different versions of the code run side by side during a deploy. Each keeps its own rows in
-`work_kinds` alive, and removes those of its predecessors.
+`work_kinds` alive, and removes those of its predecessors. Workers affect each other only in the workspaces
+that both serve.
 """
 
 import json
@@ -10,9 +11,9 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final
-from uuid import uuid4
+from uuid import UUID, uuid4
 
-from sqlalchemy import func, select, update
+from sqlalchemy import delete, func, select, update
 
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
@@ -25,6 +26,7 @@ from runlane.work.kinds import AnyKind
 from runlane.work.model import ItemSelector
 from runlane.work.registry import BUILT_IN
 from runlane.work.states import runnable_sql
+from runlane.work.worker_scopes import WorkerScope, overlaps_sql, serves_sql
 from runlane_sdk.kinds import KindSpec
 
 HEARTBEAT_INTERVAL: Final = timedelta(seconds=10)
@@ -34,75 +36,118 @@ ACCEPTED_FOR: Final = timedelta(minutes=10)
 
 _LOCK: Final = "work_kinds"
 
-_FIND_CLASH: Final = """
+_FIND_CLASH: Final = f"""
 SELECT k.name, k.spec ->> 'application' AS owner, s ->> 'application' AS other
 FROM unnest($1::jsonb[]) AS s JOIN work_kinds k ON k.name = s ->> 'name'
-WHERE CASE WHEN k.spec -> 'application' <> s -> 'application' THEN k.live_until > statement_timestamp()
-  OR EXISTS (SELECT FROM work_items w WHERE w.kind = k.name AND w.ended_at IS NULL) END
+WHERE {overlaps_sql("k.workspace_ids", "$2::uuid[]")}
+  AND CASE WHEN k.spec -> 'application' <> s -> 'application' THEN k.live_until > statement_timestamp()
+    OR EXISTS (SELECT FROM work_items w WHERE w.kind = k.name AND w.ended_at IS NULL
+                 AND {serves_sql("k", "w.workspace_id")} AND (w.workspace_id = ANY ($2)) IS NOT FALSE) END
 LIMIT 1
 """
 
 # A worker that loads all of another's modules would itself have found two functions with one name.
-_FIND_OTHER_FUNCTIONS: Final = """
+_FIND_OTHER_FUNCTIONS: Final = f"""
 SELECT k.name, k.spec ->> 'function' AS owner, s ->> 'function' AS other,
   k.live_until > statement_timestamp() AS is_live
 FROM unnest($1::jsonb[]) AS s JOIN work_kinds k ON k.name = s ->> 'name'
-WHERE k.spec -> 'application' = s -> 'application'
+WHERE k.spec -> 'application' = s -> 'application' AND {overlaps_sql("k.workspace_ids", "$3::uuid[]")}
   AND NOT (k.modules <@ $2::text[] OR k.modules @> $2::text[])
   AND (SELECT count(DISTINCT path) = 3 AND every(path <> '') FROM unnest(ARRAY[
     k.name, split_part(k.spec ->> 'function', ':', -1), split_part(s ->> 'function', ':', -1)]) AS path)
 """
 
 # A version keeps the time at which it first appeared, so that restarting an old worker does not make it new.
-_REGISTER: Final = """
+_REGISTER: Final = f"""
 INSERT INTO work_kinds (name, spec, worker, modules, lanes, registered_at, live_until, triggered_since,
-  signature, workflow)
+  signature, workflow, workspace_ids)
 SELECT s ->> 'name', s, $2, $3, $4,
   (SELECT coalesce(min(k.registered_at), statement_timestamp()) FROM work_kinds k
-   WHERE k.name = s ->> 'name' AND k.spec = s),
+   WHERE k.name = s ->> 'name' AND k.spec = s AND {overlaps_sql("k.workspace_ids", "$8::uuid[]")}),
   statement_timestamp() + $5::interval,
   CASE WHEN s ->> 'cron' IS NOT NULL OR s -> 'on' <> '[]' THEN (
     SELECT coalesce(min(k.triggered_since), statement_timestamp()) FROM work_kinds k
     WHERE k.name = s ->> 'name' AND k.spec -> 'cron' = s -> 'cron'
-      AND k.spec -> 'time_zone' = s -> 'time_zone'
+      AND k.spec -> 'time_zone' = s -> 'time_zone' AND {overlaps_sql("k.workspace_ids", "$8::uuid[]")}
   ) END,
-  signature, workflow
+  signature, workflow, $8
 FROM unnest($1::jsonb[], $6::text[], $7::text[]) AS declared (s, signature, workflow)
-ON CONFLICT (name, worker) DO UPDATE SET live_until = excluded.live_until
+ON CONFLICT (name, worker) DO UPDATE SET live_until = excluded.live_until,
+  workspace_ids = excluded.workspace_ids
 RETURNING old.live_until IS NULL OR old.live_until < statement_timestamp() AS has_started
 """
 
-_CURRENT_WORKERS: Final = """
-SELECT w.worker FROM release_workers w JOIN releases r ON r.name = w.release
-WHERE r.current_since IS NOT NULL AND r.workflows <> '{}'"""
+
+def _is_current_sql(row: str, workspace: str) -> str:
+    return f"""EXISTS (
+  SELECT FROM worker_releases w
+  JOIN workspace_releases r ON (r.workspace_id, r.name) = (w.workspace_id, w.release)
+  WHERE (w.worker, w.workspace_id) = ({row}.worker, {workspace})
+    AND r.current_since IS NOT NULL AND r.workflows <> '{{}}')"""
 
 
-def replaces_sql(own: str, other: str) -> str:
+def _succeeds_sql(own: str, other: str) -> str:
+    return f"""{own}.spec -> 'application' = {other}.spec -> 'application'
+  AND ({own}.name = {other}.name OR {own}.modules @> {other}.modules)"""
+
+
+def replaces_sql(own: str, other: str, workspace: str) -> str:
     """Build the condition that the worker of the row `own` changed or deleted the task in the row `other`.
 
     In an application with workflows, an old worker does not replace the tasks of the current release.
     """
-    return f"""{own}.spec -> 'application' = {other}.spec -> 'application'
-  AND ({own}.name = {other}.name OR {own}.modules @> {other}.modules)
-  AND ({own}.worker IN ({_CURRENT_WORKERS}) OR {other}.worker NOT IN ({_CURRENT_WORKERS}))"""
+    return f"""{_succeeds_sql(own, other)} AND {serves_sql(own, workspace)}
+  AND ({_is_current_sql(own, workspace)} OR NOT {_is_current_sql(other, workspace)})"""
 
 
+_TAKES_NAME: Final = "own.name = k.name AND own.spec -> 'application' <> k.spec -> 'application'"
+_IS_LONG_STOPPED: Final = "k.live_until < statement_timestamp() - $2::interval"
+
+# A stopped version stays in those of its workspaces in which nothing has replaced it.
 _REMOVE_REPLACED: Final = f"""
-DELETE FROM work_kinds k WHERE k.live_until < statement_timestamp() AND EXISTS (
-  SELECT FROM work_kinds own WHERE own.worker = $1 AND (
-    (own.name = k.name AND own.spec -> 'application' <> k.spec -> 'application')
-    OR ({replaces_sql("own", "k")} AND k.live_until < statement_timestamp() - $2::interval)))
-RETURNING name, live_until, spec -> 'on' <> '[]' AS had_events
+WITH candidates AS MATERIALIZED (
+  SELECT * FROM work_kinds k WHERE k.live_until < statement_timestamp() AND EXISTS (
+    SELECT FROM work_kinds own WHERE own.worker = $1
+      AND {overlaps_sql("own.workspace_ids", "k.workspace_ids")}
+      AND ({_TAKES_NAME} OR {_IS_LONG_STOPPED} AND {_succeeds_sql("own", "k")}))
+), judged AS (
+  SELECT k.name, k.worker, array_agg(s.id) FILTER (WHERE is_replaced) AS lost,
+    array_agg(s.id) FILTER (WHERE NOT is_replaced) AS kept
+  FROM candidates k LEFT JOIN workspaces s ON s.deleted_at IS NULL AND {serves_sql("k", "s.id")}, LATERAL (
+    SELECT EXISTS (
+      SELECT FROM work_kinds own WHERE own.worker = $1 AND (
+        {_TAKES_NAME} AND {serves_sql("own", "s.id")}
+        OR {_IS_LONG_STOPPED} AND {replaces_sql("own", "k", "s.id")})
+    ) AS is_replaced) AS verdict
+  GROUP BY k.name, k.worker HAVING bool_or(is_replaced)
+), removed AS (
+  DELETE FROM work_kinds k USING judged j
+  WHERE (k.name, k.worker) = (j.name, j.worker) AND j.kept IS NULL AND k.live_until < statement_timestamp()
+  RETURNING k.name, k.live_until, k.spec, j.lost
+), narrowed AS (
+  UPDATE work_kinds k SET workspace_ids = j.kept FROM judged j
+  WHERE (k.name, k.worker) = (j.name, j.worker) AND j.kept IS NOT NULL
+    AND k.live_until < statement_timestamp()
+  RETURNING k.name, k.live_until, k.spec, j.lost
+)
+SELECT name, live_until, spec -> 'on' <> '[]' AS had_events, lost
+FROM (TABLE removed UNION ALL TABLE narrowed) k
 """
 
-# The items that were enqueued only in case a stopped version ($1, stopped at $2) would return.
+# The items that were enqueued only in case a stopped version ($2, stopped at $3) would return.
 _FIND_UNSUBSCRIBED: Final = f"""
-SELECT w.workspace_id, array_agg(w.id) AS ids
-FROM work_items w JOIN work_item_details d ON d.workspace_id = w.workspace_id AND d.item_id = w.id
-WHERE {runnable_sql("w")} AND w.kind = $1 AND w.created_at >= $2 AND d.provenance ? 'on' AND NOT EXISTS (
-  SELECT FROM work_kinds k WHERE k.name = $1
-    AND k.spec -> 'on' ?| ARRAY(SELECT jsonb_array_elements_text(d.provenance -> 'on')))
-GROUP BY w.workspace_id
+SELECT w.id FROM work_items w JOIN work_item_details d ON d.workspace_id = w.workspace_id AND d.item_id = w.id
+WHERE w.workspace_id = $1 AND {runnable_sql("w")} AND w.kind = $2 AND w.created_at >= $3
+  AND d.provenance ? 'on' AND NOT EXISTS (
+    SELECT FROM work_kinds k WHERE k.name = $2 AND {serves_sql("k", "$1")}
+      AND k.spec -> 'on' ?| ARRAY(SELECT jsonb_array_elements_text(d.provenance -> 'on')))
+"""
+
+# An override outlasts a restart of its worker.
+_OVERRIDDEN: Final = """
+SELECT DISTINCT concat(k.name, '/', workspace_id)
+FROM work_kinds k LEFT JOIN unnest(k.workspace_ids) AS workspace_id ON true
+WHERE k.name = ANY ($1::text[]) AND k.live_until > statement_timestamp() - $2::interval
 """
 
 _NOTIFY: Final = select(func.pg_notify(names.WORK_KINDS_CHANNEL, ""))
@@ -115,24 +160,25 @@ async def register_kinds(
     modules: Sequence[str] = (),
     queues: Sequence[str] = (),
     directory: Path | None = None,
+    scope: WorkerScope = None,
 ) -> None:
     """Record that a worker runs these kinds for the next `LIVE_FOR`, in `queues` or else in all queues.
 
-    Kinds with a built-in name are skipped. `modules` are those that the worker was told to load from
-    `directory`, so that kinds that they no longer define can be removed.
+    `modules` are those that the worker was told to load from `directory`, so that kinds that they no longer
+    define can be removed. A kind with a built-in name overrides Runlane's own handler.
 
     Raises:
         Invalid: Another application has a live worker or unfinished items for a name, or another function
             still has it (`kind.application`).
     """
-    specs = [kind if isinstance(kind, KindSpec) else kind.spec for kind in kinds if kind.name not in BUILT_IN]
+    specs = [kind if isinstance(kind, KindSpec) else kind.spec for kind in kinds]
     values = [json.loads(spec.model_dump_json()) for spec in specs]
     signatures = [value.pop("signature") for value in values]
     workflows = [value.pop("workflow") for value in values]
     for value in values:
         value["lane"] = value.pop("queue")  # The key that the SQL function for enqueueing reads.
     await locks.lock(conn, _LOCK)
-    if clash := await conn.fetchrow(_FIND_CLASH, values):
+    if clash := await conn.fetchrow(_FIND_CLASH, values, scope):
         name, owner, other = clash
         raise Invalid(
             f"Task {name} belongs to the application {owner!r}, so {other!r} cannot define it. Give it "
@@ -140,19 +186,29 @@ async def register_kinds(
             "that application.",
             code="kind.application",
         )
-    for name, owner, other, is_live in await conn.fetch(_FIND_OTHER_FUNCTIONS, values, modules):
+    for name, owner, other, is_live in await conn.fetch(_FIND_OTHER_FUNCTIONS, values, modules, scope):
         if is_live or (directory and _still_defines(directory, owner, name)):
             raise Invalid(
                 f"The name {name} belongs to {owner}, so {other} needs another name. If the function has "
                 "moved, keep the earlier --app modules, or stop their workers first.",
                 code="kind.application",
             )
-    arguments = (values, worker, modules, queues, LIVE_FOR, signatures, workflows)
+    arguments = (values, worker, modules, queues, LIVE_FOR, signatures, workflows, scope)
     if any(await query.fetch_values(conn, _REGISTER, *arguments)):
         await query.execute(conn, _NOTIFY)
-    for name, stopped_at, had_events in await conn.fetch(_REMOVE_REPLACED, worker, ACCEPTED_FOR):
-        if had_events:
-            await _cancel_unsubscribed(conn, name, stopped_at)
+    await remove_replaced(conn, worker)
+
+
+async def remove_replaced(conn: Connection, worker: str) -> None:
+    """Remove the stopped versions that a worker has replaced, from the workspaces that it serves."""
+    for name, stopped_at, had_events, lost in await conn.fetch(_REMOVE_REPLACED, worker, ACCEPTED_FOR):
+        for workspace_id in lost if had_events else ():
+            await _cancel_unsubscribed(conn, workspace_id, name, stopped_at)
+
+
+async def list_overridden(conn: Connection) -> list[str]:
+    """Return the built-in kinds that applications handle, as `KIND/WORKSPACE_ID`, or as `KIND/` for all."""
+    return await query.fetch_values(conn, _OVERRIDDEN, list(BUILT_IN), ACCEPTED_FOR)
 
 
 def _still_defines(directory: Path, function: str, name: str) -> bool:
@@ -165,13 +221,17 @@ def _still_defines(directory: Path, function: str, name: str) -> bool:
     return f"def {defined}(" in source and (f'"{name}"' in source or f"'{name}'" in source)
 
 
-async def _cancel_unsubscribed(conn: Connection, name: str, stopped_at: datetime) -> None:
+async def _cancel_unsubscribed(conn: Connection, workspace_id: UUID, name: str, stopped_at: datetime) -> None:
     audit = AuditContext(reason="No deployed version of the task subscribes to this event.")
-    for workspace_id, ids in await conn.fetch(_FIND_UNSUBSCRIBED, name, stopped_at):
-        for start in range(0, len(ids), CHUNK_SIZE):
-            await cancel_items(
-                conn, workspace_id, ItemSelector(tuple(ids[start : start + CHUNK_SIZE])), audit
-            )
+    ids = await query.fetch_values(conn, _FIND_UNSUBSCRIBED, workspace_id, name, stopped_at)
+    for start in range(0, len(ids), CHUNK_SIZE):
+        await cancel_items(conn, workspace_id, ItemSelector(tuple(ids[start : start + CHUNK_SIZE])), audit)
+
+
+async def unregister_kinds(conn: Connection, worker: str) -> None:
+    """Forget the kinds of a worker that has never served, so that they get no events and no items."""
+    await query.execute(conn, delete(work_kinds).filter_by(worker=worker))
+    await query.execute(conn, _NOTIFY)
 
 
 async def mark_replaced(conn: Connection, worker: str) -> None:

@@ -8,6 +8,8 @@ orders the items of one workspace.
 A single SQL statement reads the head of each workspace's queues, chooses the workspaces and reads their first
 items. It skips rows that other workers have locked.
 
+PostgreSQL shows a worker only the items of its credential's workspaces.
+
 A worker of a replaced release takes only what the current release cannot run. See `release_tasks`.
 
 The same statement makes an item runnable again once its lease has been expired for longer than `GRACE`. A
@@ -35,7 +37,7 @@ from runlane.work import events, limits
 from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.kinds import BUILT_IN_KINDS, eligible_queues
 from runlane.work.model import AttemptOutcome, ClaimedItem, WorkClaimRequest
-from runlane.work.release_tasks import is_reserved_sql, successor_sql
+from runlane.work.release_tasks import is_reserved_sql, successors_sql
 from runlane.work.states import (
     GRACE,
     INTERRUPTED,
@@ -71,7 +73,7 @@ _EXTRA_CANDIDATES: Final = 8
 _IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
 """SQL condition: item `w` may be quarantined if one more worker dies while running it."""
 
-_SUCCESSOR: Final = f"successor AS MATERIALIZED ({successor_sql('$worker')})"
+_SUCCESSORS: Final = f"successors AS MATERIALIZED ({successors_sql('$worker')})"
 
 _LOOP: Final = parking.Loop("work claims")
 _IS_NOT_PARKED: Final = parking.is_due_sql(_LOOP, "w.id")
@@ -135,7 +137,9 @@ lost AS MATERIALIZED (
 def _is_eligible_sql(has_limits: bool) -> str:
     built_in = ", ".join(f"'{kind.name}'" for kind in BUILT_IN_KINDS)
     return f"""w.kind = ANY($kinds::text[]) AND ($worker = ANY(w.refused_by)) IS NOT TRUE
-  AND {is_reserved_sql("w", "successor")} IS NOT TRUE
+  AND ($overridden::text[] = '{{}}'
+    OR NOT ARRAY[w.kind || '/', w.kind || '/' || w.workspace_id] && $overridden)
+  AND {is_reserved_sql("w", "successors")} IS NOT TRUE
   AND ({is_held_sql("w.workspace_id")} AND w.kind NOT IN ({built_in})) IS NOT TRUE
   AND {has_paused_run_sql("w")} IS NOT TRUE AND {_IS_NOT_PARKED}
   AND {limits.HAS_CAPACITY if has_limits else "true"} AND {has_no_predecessor_sql("w")}"""
@@ -160,7 +164,7 @@ def _rank_sql(*, has_limits: bool) -> str:
     # would otherwise be claimed together again, and all be quarantined because of one.
     # Index: work_items_lost.
     return f"""
-{_SUCCESSOR}, suspects AS MATERIALIZED (
+{_SUCCESSORS}, suspects AS MATERIALIZED (
   SELECT * FROM work_items w WHERE {_IS_SUSPECT} AND w.ended_at IS NULL
 ), suspect AS (
   SELECT w.id FROM suspects w WHERE {is_ready} AND w.lane = ANY($queues::text[])
@@ -206,7 +210,9 @@ WITH RECURSIVE {f"{limits.USAGE}, {limits.RECORD_STARTS}," if has_limits else ""
 ), claimed AS (
   UPDATE work_items w
   SET status = '{WorkStatus.RUNNING}', attempt = w.attempt + 1, lease_token = gen_random_uuid(),
-      worker = $worker, release = (SELECT release FROM release_workers WHERE worker = $worker),
+      worker = $worker,
+      release = (SELECT release FROM worker_releases
+                 WHERE worker = $worker AND workspace_id = w.workspace_id),
       lease_expires_at = clock_timestamp() + l.lease,
       held_limits = {limits.HELD_LIMITS if has_limits else "NULL"}
   FROM taken t, unnest($kinds::text[], $leases::interval[]) AS l (kind, lease)
@@ -297,6 +303,7 @@ def _build_parameters(request: WorkClaimRequest, claim_lane: str, max_recovered:
         "is_prefetch": request.is_prefetch,
         "recent_workspaces": request.recent_workspaces,
         "only": request.only,
+        "overridden": request.overridden,
         "grace": GRACE,
         "max_recovered": max_recovered,
     }
@@ -315,7 +322,7 @@ def _next_due_sql(*, has_limits: bool) -> str:
 {runnable_sql("w")} AND w.lane = ANY($queues::text[]) AND {_is_eligible_sql(has_limits)} AND NOT (
   {_IS_SUSPECT} AND EXISTS (
     SELECT FROM work_items w WHERE {running_sql("w")} AND {_IS_SUSPECT} AND w.worker = $worker))"""
-    return f"""WITH {_SUCCESSOR}{f", {limits.USAGE}" if has_limits else ""}
+    return f"""WITH {_SUCCESSORS}{f", {limits.USAGE}" if has_limits else ""}
 SELECT CASE
   WHEN EXISTS (SELECT 1 FROM work_items w WHERE {is_waiting} AND w.run_after <= statement_timestamp())
   THEN interval '0'
@@ -343,6 +350,7 @@ async def time_until_due(
     horizon: timedelta,
     queues: Sequence[str] = tuple(ClaimLane),
     rules: Sequence[Mapping[str, object]] = (),
+    overridden: Sequence[str] = (),
 ) -> timedelta | None:
     """Return the time until this worker can next claim a work item, or None if no item is expected.
 
@@ -351,7 +359,7 @@ async def time_until_due(
     """
     due: timedelta | None = await query.fetch_value(
         conn, _NEXT_DUE_WITH_LIMITS if rules else _NEXT_DUE, queues=eligible_queues(claim_lane, queues),
-        kinds=list(kinds), grace=GRACE, worker=worker, horizon=horizon, rules=rules,
+        kinds=list(kinds), grace=GRACE, worker=worker, horizon=horizon, rules=rules, overridden=overridden,
     )  # fmt: skip
     return due
 

@@ -1,7 +1,7 @@
 """The worker's implementation of `context.call` and `context.commit`, which work item handlers invoke.
 
-The worker's database role bypasses row security, and arguments come from a process that handles untrusted
-input. Every query must therefore be limited to the context's `workspace_id`, which the worker supplies.
+The worker's database role may see several workspaces, and arguments come from a process that handles
+untrusted input. Every query must therefore be limited to the context's `workspace_id`.
 """
 
 from collections.abc import Awaitable, Callable, Sequence

@@ -85,6 +85,9 @@ class WorkClaimRequest:
     recent_workspaces: tuple[UUID, ...] = ()  # Those whose items the worker has started, the latest last.
     queues: Sequence[str] = tuple(ClaimLane)  # The queues that the worker serves.
     limits: Sequence[Mapping[str, Any]] = ()  # From `runlane.work.limits.build_rules`.
+    overridden: Sequence[
+        str
+    ] = ()  # Kinds that it leaves to applications; see `applications.list_overridden`.
     only: Sequence[UUID] | None = None  # If set, no other item is claimed or recovered.
     may_recover: bool = True  # Whether to requeue the items whose leases have expired.
 

@@ -42,6 +42,7 @@ from runlane.work.states import (
     runnable_sql,
     running_sql,
 )
+from runlane.work.worker_scopes import serves_sql
 from runlane_sdk._values.codec import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES
 
 MAX_LIST_LENGTH: Final = 1_000
@@ -234,6 +235,7 @@ _SNOOZED_UNTIL: Final = case(
 )
 _HAS_WORKER: Final = exists().where(
     work_kinds.c.name == work_items.c.kind,
+    text(serves_sql("work_kinds", "work_items.workspace_id")),
     IS_LIVE,
     (func.cardinality(work_kinds.c.lanes) == 0) | (work_items.c.lane == any_(work_kinds.c.lanes)),
 )
@@ -251,6 +253,7 @@ _OTHER: Final = work_items.alias("other")
 _SHARES_LIMIT: Final = _OTHER.c.limit_key.is_not_distinct_from(work_items.c.limit_key) & (
     exists()
     .where(work_kinds.c.name == _OTHER.c.kind, work_kinds.c.spec["concurrency"].astext.is_not(None))
+    .where(text(serves_sql("work_kinds", "other.workspace_id")))
     .correlate(_OTHER)
 )
 # Index: work_items_leases. coalesce() keeps the planner from reading all items of the workspace.
@@ -459,19 +462,22 @@ def _min_uuid7(moment: datetime) -> UUID:
     return UUID(int=since_1970 // timedelta(milliseconds=1) << 80)
 
 
-# Workers register only an application's kinds, so for a built-in kind any running item counts as a worker.
+_SERVING: Final = f"""SELECT FROM work_kinds k
+  WHERE k.name = due.kind AND k.live_until > statement_timestamp()
+    AND {serves_sql("k", "due.workspace_id")}"""
+
+# Runlane's own worker registers no kinds, so any running item of a built-in kind stands for it.
 _UNCLAIMED_KINDS: Final = f"""
-SELECT due.kind, due.lane AS queue,
-  EXISTS (SELECT FROM work_kinds WHERE name = due.kind AND live_until > statement_timestamp()) AS is_loaded
+SELECT DISTINCT due.kind, due.lane AS queue, EXISTS ({_SERVING}) AS is_loaded
 FROM (
-  SELECT DISTINCT w.kind, w.lane FROM work_items w
+  SELECT DISTINCT w.workspace_id, w.kind, w.lane FROM work_items w
   WHERE {runnable_sql("w")} AND greatest(w.run_after, w.created_at) < statement_timestamp() - $1::interval
     AND {has_paused_run_sql("w")} IS NOT TRUE
 ) due
-WHERE NOT EXISTS (SELECT FROM work_kinds k WHERE k.name = due.kind AND k.live_until > statement_timestamp()
-                    AND (k.lanes = '{{}}' OR due.lane = ANY (k.lanes)))
+WHERE NOT EXISTS ({_SERVING} AND (k.lanes = '{{}}' OR due.lane = ANY (k.lanes)))
   AND NOT (due.kind = ANY ($2::text[]) AND EXISTS (
-    SELECT FROM work_items w WHERE {running_sql("w")} AND w.lease_expires_at > statement_timestamp()))
+    SELECT FROM work_items w
+    WHERE {running_sql("w")} AND w.lease_expires_at > statement_timestamp() AND w.kind = ANY ($2)))
 ORDER BY 1
 """
 

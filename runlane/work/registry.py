@@ -1,8 +1,10 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The known kinds of work item, and validation of their payloads.
 
 Built-in kinds are defined in Runlane's code. A user's application can define more, and the queue worker that
 loads it stores them in the `work_kinds` table. The API reads that table, so it can accept such items without
-importing the application, even while no worker is running.
+importing the application, even while no worker is running. A name belongs to the workspaces that its worker
+serves.
 
 During a deploy, a kind has several versions. They are combined so that restarting a worker changes nothing.
 """
@@ -13,16 +15,17 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import islice
 from typing import Any, Final
+from uuid import UUID
 
 from pydantic import BaseModel, Field, ValidationError
-from sqlalchemy import Text, any_, bindparam, func, select
-from sqlalchemy.dialects.postgresql import ARRAY
+from sqlalchemy import func
 
 from runlane.core.errors import Invalid
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import work_kinds
 from runlane.work.kinds import BUILT_IN_KINDS, AnyKind, runs_at_most_once
+from runlane.work.worker_scopes import covers_sql, serves_sql
 from runlane_sdk._values.codec import MAX_VALUE_BYTES
 from runlane_sdk._values.json_limits import find_unstorable
 from runlane_sdk._values.json_schemas import compile_schema
@@ -43,16 +46,22 @@ encode_canonical: Final = json.JSONEncoder(
 
 _SECONDS: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86_400}
 
-LAST_ALIVE: Final = func.least(work_kinds.c.live_until, func.statement_timestamp())
 IS_LIVE: Final = work_kinds.c.live_until > func.statement_timestamp()
-CURRENT_FIRST: Final = (LAST_ALIVE.desc(), work_kinds.c.registered_at.desc())
-"""Sorts a kind's versions: those of live workers, newest first, and then those that stopped last."""
 
-# Built once, because every enqueue request reads the kinds.
-_ALL_SPECS: Final = select(
-    work_kinds.c.spec.cast(Text).label("spec"), IS_LIVE.label("is_live"), work_kinds.c.workflow
-).order_by(*CURRENT_FIRST)
-_SPECS_BY_NAME: Final = _ALL_SPECS.where(work_kinds.c.name == any_(bindparam("names", type_=ARRAY(Text))))
+
+def _versions_sql(condition: str) -> str:
+    """Build the query for versions of kinds: those of live workers, newest first, then the last stopped."""
+    return f"""
+SELECT k.spec::text, k.live_until > statement_timestamp() AS is_live, k.workflow FROM work_kinds k
+WHERE {condition} ORDER BY least(k.live_until, statement_timestamp()) DESC, k.registered_at DESC"""
+
+
+_ALL_VERSIONS: Final = _versions_sql(serves_sql("k", "$1"))
+_VERSIONS_BY_NAME: Final = _versions_sql(f"{serves_sql('k', '$1')} AND k.name = ANY ($2::text[])")
+_OWN_VERSIONS: Final = _versions_sql("k.worker = $1")
+_PEER_VERSIONS: Final = _versions_sql(f"""EXISTS (
+  SELECT FROM work_kinds own
+  WHERE own.worker = $1 AND own.name = k.name AND {covers_sql("k.workspace_ids", "own.workspace_ids")})""")
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,19 +135,40 @@ def parse_rate(rate: str) -> tuple[int, int]:
     return int(count), _SECONDS[unit]
 
 
-async def load_kinds(conn: Connection, names: Collection[str] | None = None) -> dict[str, AnyKind]:
-    """Return the definitions of the built-in and application-defined kinds of work item, keyed by name.
+async def load_kinds(
+    conn: Connection, workspace_id: UUID, names: Collection[str] | None = None
+) -> dict[str, AnyKind]:
+    """Return the definitions of a workspace's built-in and application-defined kinds, keyed by name.
 
     `names` limits which application-defined kinds are loaded. The built-in kinds are always included.
     """
     if names is None:
-        rows = await query.fetch_all(conn, _ALL_SPECS, _VersionRow)
+        rows = await query.fetch_all(conn, _ALL_VERSIONS, _VersionRow, workspace_id)
     else:
-        rows = await query.fetch_all(conn, _SPECS_BY_NAME, _VersionRow, names=list(names))
+        rows = await query.fetch_all(conn, _VERSIONS_BY_NAME, _VersionRow, workspace_id, list(names))
+    return {**_combine_by_name(rows), **BUILT_IN}
+
+
+async def load_worker_kinds(conn: Connection, worker: str) -> list[RegisteredKind]:
+    """Return the kinds that a worker has registered."""
+    return [
+        parse_version(row.spec) for row in await query.fetch_all(conn, _OWN_VERSIONS, _VersionRow, worker)
+    ]
+
+
+async def load_peer_kinds(conn: Connection, worker: str) -> Mapping[str, AnyKind]:
+    """Return a worker's kinds, combined with their versions that serve all of that worker's workspaces.
+
+    A worker applies one set of limits to all its workspaces, so a version for only some must not change it.
+    """
+    return _combine_by_name(await query.fetch_all(conn, _PEER_VERSIONS, _VersionRow, worker))
+
+
+def _combine_by_name(rows: Sequence[_VersionRow]) -> dict[str, RegisteredKind]:
     versions: dict[str, list[_VersionRow]] = {}
     for row in dict.fromkeys(rows):
         versions.setdefault(parse_version(row.spec).name, []).append(row)
-    return {**{name: _combine(*each) for name, each in versions.items()}, **BUILT_IN}
+    return {name: _combine(*each) for name, each in versions.items()}
 
 
 def require_shared(kind: AnyKind) -> None:

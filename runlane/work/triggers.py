@@ -10,11 +10,13 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import structlog
+from pydantic import ValidationError
 from sqlalchemy import Select, Text, select
 
 from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope
@@ -32,6 +34,7 @@ from runlane.work.enqueue import enqueue
 from runlane.work.kinds import AnyKind
 from runlane.work.model import MAX_ITEMS, build_item
 from runlane.work.registry import load_kinds, parse_version
+from runlane.work.worker_scopes import OWN_SCOPE, WorkerScope, covers_sql, serves_sql
 from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.kinds import KindSpec
 
@@ -45,33 +48,45 @@ _LOOP: Final = parking.Loop("cron tasks")
 _EMITTED: Final = EVENT_CATALOG.application.emitted.name
 
 
-# One row per version, in the order of `runlane.work.registry.CURRENT_FIRST`.
-def _triggers_sql(condition: str) -> str:
+# One row for each version and workspace, in the order of `runlane.work.registry.load_kinds`.
+# `default` says where a task without `workspace=` belongs: `'*'` is everywhere, and `NULL` in the oldest.
+def _triggers_sql(condition: str, default: str, workspace_condition: str) -> str:
+    wanted = f"coalesce(k.spec ->> 'workspace', {default})"
     return f"""
-SELECT min(k.name) AS name, k.spec::text, min(k.triggered_since) AS since
-FROM work_kinds k WHERE {condition} GROUP BY k.spec
+SELECT s.id AS workspace_id, min(k.name) AS name, k.spec::text, min(k.triggered_since) AS since
+FROM work_kinds k, LATERAL (
+  SELECT id FROM workspaces WHERE deleted_at IS NULL AND {serves_sql("k", "id")}
+    AND coalesce({wanted}, '*') IN ('*', name, id::text)
+  ORDER BY created_at LIMIT CASE WHEN {wanted} = '*' THEN NULL ELSE 1 END) s
+WHERE k.triggered_since IS NOT NULL AND {condition} AND {workspace_condition} GROUP BY s.id, k.spec
 ORDER BY max(least(k.live_until, statement_timestamp())) DESC, max(k.registered_at) DESC
 """
 
 
-_SUBSCRIPTIONS: Final = _triggers_sql("k.spec -> 'on' <> '[]'")
+_SUBSCRIPTIONS: Final = _triggers_sql("k.spec -> 'on' <> '[]'", "'*'", "s.id = ANY ($1::uuid[])")
+# A worker that sees only some of a version's workspaces cannot tell which is the oldest.
 _SCHEDULES: Final = _triggers_sql(
-    f"""k.spec ->> 'cron' IS NOT NULL AND NOT EXISTS (
+    f"k.spec ->> 'cron' IS NOT NULL AND {covers_sql(OWN_SCOPE, 'k.workspace_ids')}",
+    "NULL",
+    f"""NOT EXISTS (
       SELECT FROM work_kinds own
-      WHERE least(own.live_until, statement_timestamp()) > k.live_until AND {replaces_sql("own", "k")})"""
+      WHERE least(own.live_until, statement_timestamp()) > k.live_until
+        AND {replaces_sql("own", "k", "s.id")})""",
 )
 
 _UNFINISHED_SCHEDULED: Final = """
-SELECT w.id, w.created_at, statement_timestamp() FROM workspaces s, LATERAL (
-  SELECT * FROM work_items WHERE workspace_id = s.id AND label = 'cron/' || $1 ORDER BY id DESC LIMIT 1) w
+SELECT w.id, w.created_at, statement_timestamp() FROM (
+  SELECT * FROM work_items WHERE workspace_id = $1 AND label = 'cron/' || $2 ORDER BY id DESC LIMIT 1) w
 WHERE w.ended_at IS NULL
 """
 
 
 @dataclass(frozen=True, slots=True)
-class _TriggerRow:
-    name: str
-    spec: str
+class _Trigger:
+    """A version of a task, and since when its schedule or its subscription applies in a workspace."""
+
+    workspace_id: UUID
+    version: KindSpec
     since: datetime
 
 
@@ -117,37 +132,42 @@ def validate_trigger(kind: AnyKind) -> None:
             raise Invalid(detail, code="kind.application") from None
 
 
+@lru_cache(maxsize=1024)
+def _parse_valid_version(spec: str) -> KindSpec | None:
+    """Return None for a spec that no honest worker writes, so that it cannot stop other workspaces' tasks."""
+    try:
+        validate_trigger(version := parse_version(spec))
+    except (ValidationError, Invalid):
+        log.warning("work_trigger_invalid", spec=spec[:200])
+        return None
+    return version
+
+
+async def _load_triggers(conn: Connection, statement: str, *arguments: object) -> list[_Trigger]:
+    return [
+        _Trigger(row["workspace_id"], version, row["since"])
+        for row in await conn.fetch(statement, *arguments)
+        if (version := _parse_valid_version(row["spec"]))
+    ]
+
+
 async def enqueue_scheduled(conn: Connection, now: datetime) -> int:
     """Enqueue an item for the latest scheduled time of each task, and return the number of new items.
 
     Idempotent. A task is left for a later call while its previous scheduled item is unfinished.
     """
     versions = defaultdict(list)
-    for trigger in await query.fetch_all(conn, _SCHEDULES, _TriggerRow):
-        versions[trigger.name].append(trigger)
+    for trigger in await _load_triggers(conn, _SCHEDULES):
+        versions[trigger.version.name, trigger.workspace_id].append(trigger)
     count = 0
-    for name in sorted(versions):
-        async with parking.isolate(conn, _LOOP, name):
-            count += await _enqueue_task(conn, name, versions[name], now)
+    for (name, workspace_id), triggers in sorted(versions.items()):
+        async with parking.isolate(conn, _LOOP, f"{name}/{workspace_id}"):
+            times = [_find_latest_time(each.version, each.since, now) for each in triggers]
+            if not (due_at := max(filter(None, times), default=None)):
+                continue
+            if kind := (await load_kinds(conn, workspace_id, [name])).get(name):  # It may just be removed.
+                count += await _enqueue_time(conn, kind, workspace_id, due_at)
     return count
-
-
-async def _enqueue_task(conn: Connection, name: str, versions: Sequence[_TriggerRow], now: datetime) -> int:
-    due: dict[UUID, datetime] = {}
-    for trigger in versions:
-        version = parse_version(trigger.spec)
-        if due_at := _find_latest_time(version, trigger.since, now):
-            for workspace_id in await find_workspaces(conn, version, version.workspace):
-                due[workspace_id] = max(due_at, due.get(workspace_id, due_at))
-    kind = (await load_kinds(conn, [name])).get(name)
-    if kind is None:  # It has just been removed.
-        return 0
-
-    async def enqueue_in(conn: Connection, workspace_ids: Sequence[UUID]) -> int:
-        return sum([await _enqueue_time(conn, kind, each, due[each]) for each in workspace_ids])
-
-    outcome = await parking.isolate_batch(conn, _LOOP, list(due), enqueue_in, lambda each: f"{name}/{each}")
-    return sum(outcome.results)
 
 
 async def _enqueue_time(conn: Connection, kind: AnyKind, workspace_id: UUID, due_at: datetime) -> bool:
@@ -167,9 +187,10 @@ async def _enqueue_time(conn: Connection, kind: AnyKind, workspace_id: UUID, due
 async def find_overrunning(conn: Connection) -> list[UUID]:
     """Return the unfinished scheduled items for which a later time of their task has been skipped."""
     found = []
-    for trigger in await query.fetch_all(conn, _SCHEDULES, _TriggerRow):
-        for item_id, created_at, now in await conn.fetch(_UNFINISHED_SCHEDULED, trigger.name):
-            timing = parse_timing(_schedule(parse_version(trigger.spec)), UUID(int=0))
+    for trigger in await _load_triggers(conn, _SCHEDULES):
+        task = (trigger.workspace_id, trigger.version.name)
+        for item_id, created_at, now in await conn.fetch(_UNFINISHED_SCHEDULED, *task):
+            timing = parse_timing(_schedule(trigger.version), UUID(int=0))
             delayed_at = timing.next_firing(created_at)
             skipped_at = delayed_at and timing.next_firing(delayed_at)
             if skipped_at and skipped_at <= now:
@@ -190,29 +211,31 @@ async def match_events(
     conn: Connection, events: Sequence[TaskEvent], locate: Locator | None = None
 ) -> list[tuple[TaskEvent, KindSpec]]:
     """Pair events with one version of each task that was subscribed to them when they occurred."""
-    rows = await query.fetch_all(conn, _SUBSCRIPTIONS, _TriggerRow)
-    triggers = [(parse_version(row.spec), row.since) for row in rows]
+    by_workspace = defaultdict(list)
+    for event in events:
+        by_workspace[event.facts.workspace_id].append(event)
+    triggers = await _load_triggers(conn, _SUBSCRIPTIONS, list(by_workspace))
     # Otherwise a failing task that handles failures would start itself forever.
     failed = list_patterns("work_item.failed")
-    loops = [("work_item.failed", kind.name) for kind, _ in triggers if is_subscribed(kind, failed)]
+    loops = [
+        (each.workspace_id, "work_item.failed", each.version.name)
+        for each in triggers
+        if is_subscribed(each.version, failed)
+    ]
     pairs: dict[tuple[UUID, str], tuple[TaskEvent, KindSpec]] = {}
-    for kind, since in triggers:
-        filters = list_filters(kind)
+    for trigger in triggers:
+        filters = list_filters(trigger.version)
         found = [
             e
-            for e in events
-            if e.time >= since and any(matches_types(f.types, e.facts.patterns) for f in filters)
+            for e in by_workspace[trigger.workspace_id]
+            if e.time >= trigger.since and any(matches_types(f.types, e.facts.patterns) for f in filters)
         ]
-        # No warning, because the API's role cannot see a task's workspace unless it is the caller's.
-        allowed = await query.fetch_values(conn, select_workspaces(kind.workspace or "*")) if found else []
-        for workspace_id in {event.facts.workspace_id for event in found}.intersection(allowed):
-            own = [event for event in found if event.facts.workspace_id == workspace_id]
-            if locate:
-                await locate(conn, workspace_id, filters, [event.facts for event in own])
-            for event in own:
-                is_loop = (event.facts.type, event.facts.data.get("kind")) in loops
-                if not is_loop and any(matches(each, event.facts) for each in filters):
-                    pairs.setdefault((event.envelope.id, kind.name), (event, kind))
+        if found and locate:
+            await locate(conn, trigger.workspace_id, filters, [event.facts for event in found])
+        for event in found:
+            is_loop = (trigger.workspace_id, event.facts.type, event.facts.data.get("kind")) in loops
+            if not is_loop and any(matches(each, event.facts) for each in filters):
+                pairs.setdefault((event.envelope.id, trigger.version.name), (event, trigger.version))
     return list(pairs.values())
 
 
@@ -230,16 +253,17 @@ async def enqueue_for_events(
     """
     if not (pairs := await match_events(conn, events, locate)):
         return
-    kinds = await load_kinds(conn, {version.name for _, version in pairs})
+    names = {version.name for _, version in pairs}
+    workspace_ids = {event.facts.workspace_id for event, _ in pairs}
+    kinds = {each: await load_kinds(conn, each, names) for each in workspace_ids}
     by_workspace = defaultdict(list)
     for event, version in pairs:
         envelope = event.envelope
         payload = {version.payload_schema["required"][0]: event.payload}
-        kind, label = kinds.get(version.name, version), f"event/{envelope.id}"
         item = build_item(
-            kind,
+            kinds[envelope.workspace_id].get(version.name, version),
             encode_json(payload),
-            label=label,
+            label=f"event/{envelope.id}",
             provenance={"on": list(event.facts.patterns)},
             traceparent=envelope.attributes.get("traceparent"),
         )
@@ -267,16 +291,12 @@ def _find_latest_time(kind: KindSpec, since: datetime, now: datetime) -> datetim
     return latest
 
 
-async def find_workspaces(conn: Connection, kind: AnyKind, wanted: str | None) -> list[UUID]:
-    """Return all workspaces for `*`. Otherwise return the oldest, among those with a given name or id."""
-    if not (found := await query.fetch_values(conn, select_workspaces(wanted))):
-        log.warning("work_workspace_not_found", kind=kind.name, workspace=wanted)
-    return found
-
-
-def select_workspaces(wanted: str | None) -> Select[Any]:
+def select_workspaces(wanted: str | None, scope: WorkerScope = None) -> Select[Any]:
+    """Select all of a scope's workspaces for `*`, or else the oldest, among those with a given name or ID."""
     row = workspaces.c
     statement = select(row.id).where(row.deleted_at.is_(None)).order_by(row.created_at)
+    if scope is not None:
+        statement = statement.where(query.any_of(row.id, scope))
     if wanted not in (None, "*"):
         statement = statement.where((row.name == wanted) | (row.id.cast(Text) == wanted))
     return statement if wanted == "*" else statement.limit(1)

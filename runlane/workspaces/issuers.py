@@ -17,6 +17,7 @@ from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota
+from runlane.db.listener import notify_servers
 from runlane.db.tables import api_keys, members, passwords, sessions, sign_in_links, workers
 
 MAX_ISSUERS: Final = 32
@@ -64,7 +65,7 @@ async def revoke_workers(
     worker_ids = await query.fetch_values(conn, statement.returning(workers.c.id))
     for worker_id in worker_ids:
         message = orjson.dumps({"kind": "revoked", "worker": str(worker_id)}).decode()
-        await query.execute(conn, select(func.pg_notify(names.CONTROL_CHANNEL, message)))
+        await notify_servers(conn, names.CONTROL_CHANNEL, [message])
         await query.execute(conn, select(func.pg_notify(names.WORKERS_CHANNEL, str(worker_id))))
         if workspace_id is not None:
             entry = AuditEntry(AuditAction.WORKER_REVOKE, workspace_id, names.worker_subject(worker_id))

@@ -94,7 +94,7 @@ class _Scenario:
     async def start_worker(self, name: str, number: int) -> AsyncIterator[Host]:
         url = self._installation.platform.settings.database_system_url
         database = urlsplit(url)
-        online = "SELECT count(*) FROM release_workers WHERE live_until > now()"
+        online = "SELECT count(answered_at) FROM release_workers WHERE live_until > now()"
         before = await self._pool.fetchval(online)
 
         async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -228,7 +228,7 @@ class Installation:
         """Run a queue worker for the modules `apps`, and wait until it has registered the application."""
         # The number of live workers may not rise, because a killed one can expire in the meantime.
         known = await self.pool.fetchval("SELECT array(SELECT worker FROM release_workers)")
-        has_new = "SELECT EXISTS (SELECT FROM release_workers WHERE worker <> ALL ($1))"
+        has_new = "SELECT EXISTS (SELECT FROM worker_releases WHERE worker <> ALL ($1))"
         settings: dict[str, Any] = {"work_apps": apps, "work_app_dir": folder, "work_app_name": name}
         async with queue_worker(self.platform.settings, **settings):
             await until(lambda: self.pool.fetchval(has_new, known), RUN_LIMIT_S)

@@ -154,7 +154,7 @@ async def test_each_event_runs_its_release_through_restarts_crashes_and_rollback
     async def start_worker(version: str) -> None:
         (folder := tmp_path / version).mkdir(exist_ok=True)
         (folder / "wires.py").write_text(HEADER + WIRE.format(version=version))
-        before = await pool.fetchval("SELECT count(*) FROM release_workers")
+        before = await pool.fetchval("SELECT count(answered_at) FROM release_workers")
         workers[version] = await asyncio.create_subprocess_exec(
             *python_argv("runlane.cli", "worker", "queue", "--app", "wires", "--release", version),
             cwd=folder,
@@ -165,7 +165,9 @@ async def test_each_event_runs_its_release_through_restarts_crashes_and_rollback
                 "RUNLANE_WORK_APP_NAME": "bank",
             },
         )
-        await until(lambda: pool.fetchval("SELECT count(*) > $1 FROM release_workers", before), RUN_LIMIT_S)
+        await until(
+            lambda: pool.fetchval("SELECT count(answered_at) > $1 FROM release_workers", before), RUN_LIMIT_S
+        )
 
     async def stop_worker(version: str, number: signal.Signals) -> None:
         process = workers.pop(version)

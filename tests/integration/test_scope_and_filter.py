@@ -30,9 +30,9 @@ from runlane.db.connection import Pool
 from runlane.inventory import event_filters, trigger_queue
 from runlane.inventory.projects.membership import evaluate_next_chunk
 from runlane.inventory.scopes import resolve_scope
-from runlane.processes.queue_worker import check_scopes
 from runlane.registry.automation.triggers import start_triggered_run
 from runlane.registry.lifecycle import wakeups
+from runlane.registry.releases.registrations import check_scopes
 from runlane.registry.scan_jobs.claims import ClaimResult
 from runlane.scanning.tools.exclusions import parse_denied, read_denied
 from runlane.work.applications import register_kinds

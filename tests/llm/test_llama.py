@@ -12,7 +12,7 @@ import pytest_asyncio
 
 from runlane.db.connection import Pool
 from runlane.knowledge.model import ModelConfig
-from runlane.processes.queue_worker import build_functions
+from runlane.processes.built_in_tasks import build_functions
 from runlane.settings import Settings
 from tests.support.factories import insert_workspace
 from tests.support.knowledge.advisories import CVE, osv

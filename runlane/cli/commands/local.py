@@ -8,7 +8,18 @@ import typer
 
 from runlane.cli.client import state_dir
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import Allow, AppDir, AppPython, Apps, EnvFile, JsonFlag, Reload, export_app_options
+from runlane.cli.options import (
+    Allow,
+    AllWorkspaces,
+    AppDir,
+    AppPython,
+    Apps,
+    EnvFile,
+    JsonFlag,
+    Reload,
+    WorkerWorkspaces,
+    export_app_options,
+)
 from runlane.cli.output import escape_controls, escape_lines, note, print_json, print_result
 
 StateDir = Annotated[
@@ -38,15 +49,24 @@ def up(
     python: AppPython = None,
     reload: Reload = False,
     env_file: EnvFile = None,
+    workspaces: WorkerWorkspaces = None,
+    all_workspaces: AllWorkspaces = False,
 ) -> None:
     """Run Runlane and its servers locally until Ctrl-C."""
     from runlane.cli.platform import PlatformOptions
     from runlane.cli.up import fork_supervisor, offer_feeds, run_up
+    from runlane.work.credentials import WorkspaceChoice
 
     export_app_options(apps, app_dir, env_file)
     folder = state or state_dir()
     load_feeds = offer_feeds(folder) if feeds is None else feeds
-    options = PlatformOptions(folder, tuple(allow or ()), python=python or "", reload=reload)
+    options = PlatformOptions(
+        folder,
+        tuple(allow or ()),
+        python=python or "",
+        reload=reload,
+        workspaces=WorkspaceChoice(workspaces or (), all_workspaces),
+    )
     asyncio.run(run_up(options, parent=fork_supervisor() if detach else None, load_feeds=load_feeds))
 
 

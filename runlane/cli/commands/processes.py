@@ -102,11 +102,12 @@ def queue(
     reload: Reload = False,
     env_file: EnvFile = None,
 ) -> None:
-    """Run a queue worker, which executes workflow steps and background tasks."""
+    """Run a queue worker for an application's steps and tasks, or without --app for Runlane's own tasks."""
     from runlane.processes.queue_worker import run_queue_worker
 
     export_app_options(apps, app_dir, env_file)
-    _default_to_local_installation()
+    if _default_to_local_installation():
+        _default_to_local_credential()
     interrupt = asyncio.Event()
     process = partial(
         run_queue_worker,
@@ -218,7 +219,7 @@ async def migrate_database(
     *,
     enable_noop: bool = False,
 ) -> None:
-    """Migrate the database, register the built-in scan tools and create the S3 buckets. Idempotent.
+    """Migrate the database, and create the workers' roles, the scan tools and the S3 buckets. Idempotent.
 
     Migrations run in this process by default. To run them another way, pass `apply_migrations`. It is called
     with the schema owner's database URL if the schema is outdated.
@@ -226,7 +227,7 @@ async def migrate_database(
     from runlane.cli.startup import require_database
     from runlane.clients.storage import Storage
     from runlane.core import names
-    from runlane.db.connection import open_pool
+    from runlane.db.connection import open_pool, open_transaction
     from runlane.maintenance.migrate import (
         check_upgrade,
         is_at_head,
@@ -234,6 +235,7 @@ async def migrate_database(
         seed_tools,
         upgrade,
     )
+    from runlane.work.credentials import restore_roles
 
     await require_database(settings, "database_url")
     await require_database(settings, "database_system_url")
@@ -244,6 +246,8 @@ async def migrate_database(
         await apply_migrations(settings.database_url)
     else:
         await upgrade(settings.database_url)
+    async with open_transaction(settings.database_url, "runlane-migrate") as conn:
+        await restore_roles(conn)
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
     try:
         await seed_tools(pool, enable_noop=enable_noop)
@@ -322,13 +326,27 @@ async def _open_engine(containers: "ContainerSettings") -> "ContainerEngine | No
         return None
 
 
-def _default_to_local_installation() -> None:
+def _default_to_local_installation() -> bool:
+    """Use a running local installation's settings if no database is configured, and return whether it did."""
     from runlane.local.embedded.urls import adopt_running_stack
     from runlane.settings import Settings
 
     settings = Settings.load()
-    if not (settings.database_url or settings.database_system_url):
-        adopt_running_stack(state_dir())
+    if settings.database_url or settings.process_database_url:
+        return False
+    adopt_running_stack(state_dir())
+    return "RUNLANE_DATABASE_URL" in os.environ
+
+
+def _default_to_local_credential() -> None:
+    from runlane.cli.local_credential import ensure_local_credential
+    from runlane.settings import Settings
+    from runlane.work.credentials import WorkspaceChoice
+
+    settings = Settings.load()
+    if settings.work_apps and not settings.database_worker_url:
+        url = asyncio.run(ensure_local_credential(settings, settings.state_dir, WorkspaceChoice()))
+        os.environ["RUNLANE_DATABASE_WORKER_URL"] = url
 
 
 def _load(required: Collection[str] = ()) -> "Settings":
@@ -351,10 +369,19 @@ def _run(name: str, process: "Process", interrupt: asyncio.Event | None = None) 
     import structlog
     import uvloop
 
+    from runlane.cli.startup import check_values
     from runlane.core.errors import RunlaneError
 
+    settings = _load()
     required = REQUIRED_SETTINGS.get(name, ())
-    settings = _load(required)
+    if (
+        name == "queue"
+        and settings.work_apps
+        and (settings.database_worker_url or not settings.database_system_url)
+    ):
+        settings = settings.for_application_worker()
+        required = ("database_worker_url", "database_direct_url")
+    check_values(settings, required)
     os.umask(0o077)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -415,7 +442,7 @@ def _announce(name: str, settings: "Settings", stop: asyncio.Event) -> AbstractA
         return nullcontext()
     from runlane.maintenance.heartbeats import beating
 
-    return beating(settings.database_system_url, socket.gethostname(), name, stop)
+    return beating(settings.process_database_url, socket.gethostname(), name, stop)
 
 
 async def _wait_for_schema(settings: "Settings", stop: asyncio.Event) -> bool:
@@ -423,8 +450,8 @@ async def _wait_for_schema(settings: "Settings", stop: asyncio.Event) -> bool:
 
     Does not wait if no database is configured.
     """
-    if not settings.database_system_url:
+    if not settings.process_database_url:
         return True
     from runlane.maintenance.migrate import wait_for_schema
 
-    return await wait_for_schema(settings.database_system_url, stop)
+    return await wait_for_schema(settings.process_database_url, stop)

@@ -303,7 +303,7 @@ def roll_back(
         bool,
         typer.Option(
             "--platform",
-            help="Roll back an application that serves several workspaces. Requires a platform key.",
+            help="Roll back in every workspace that has the release. Requires a platform key.",
         ),
     ] = False,
     reason: Reason = None,

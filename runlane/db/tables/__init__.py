@@ -22,8 +22,10 @@ from runlane.db.tables.definitions import (
     release_workers,
     releases,
     tools,
+    worker_releases,
     workflow_definitions,
     workflow_registrations,
+    workspace_releases,
 )
 from runlane.db.tables.execution import (
     compacted_jobs,
@@ -151,6 +153,7 @@ from runlane.db.tables.tenancy import (
     workspaces,
 )
 from runlane.db.tables.work import (
+    channel_secret,
     release_tasks,
     work_attempts,
     work_dead_letters,
@@ -160,4 +163,5 @@ from runlane.db.tables.work import (
     work_items,
     work_kinds,
     work_starts,
+    worker_credentials,
 )

@@ -89,6 +89,12 @@ def step_fk(column: str) -> ForeignKeyConstraint:
     return ForeignKeyConstraint(["workspace_id", "run_id", column], step_key, ondelete="CASCADE")
 
 
+def release_fk() -> ForeignKeyConstraint:
+    """Declare a foreign key from the column `release` to a release of the same workspace."""
+    key = ["workspace_releases.workspace_id", "workspace_releases.name"]
+    return ForeignKeyConstraint(["workspace_id", "release"], key, ondelete="CASCADE")
+
+
 def unique(*columns: str, nulls_equal: bool | None = None) -> UniqueConstraint:
     """Declare a unique constraint. `nulls_equal` adds NULLS NOT DISTINCT."""
     return UniqueConstraint(*columns, postgresql_nulls_not_distinct=nulls_equal)

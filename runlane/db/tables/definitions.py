@@ -9,6 +9,7 @@ from runlane.db.tables.base import (
     created_at,
     index,
     nullable,
+    release_fk,
     required,
     table,
     tenant_fk,
@@ -89,7 +90,57 @@ definition_versions = table(
     tenant_fk("definition_id", "workflow_definitions", ondelete="CASCADE"),
 )
 
-# One version of an application. See `runlane.registry.releases.model.Release`.
+# One version of an application in one workspace. See `runlane.registry.releases.model.Release`.
+workspace_releases = table(
+    "workspace_releases",
+    workspace_id(),
+    required("name", sa.Text),
+    required("application", sa.Text),
+    required("revision", sa.Text),
+    required("modules", ARRAY(sa.Text)),
+    required("workflows", JSONB),
+    nullable("previous", sa.Text),
+    created_at(),
+    nullable("current_since", Timestamp),
+    sa.PrimaryKeyConstraint("workspace_id", "name"),
+    index(
+        "workspace_releases_current",
+        "workspace_id, application",
+        where="current_since IS NOT NULL",
+        unique=True,
+    ),
+)
+
+# A queue worker that has loaded an application. See `runlane.work.release_workers`.
+release_workers = table(
+    "release_workers",
+    required("worker", sa.Text),
+    nullable("release", sa.Text, sa.ForeignKey("releases.name", ondelete="CASCADE")),  # Only from 0.3.0.
+    required("digests", ARRAY(sa.Text), default="'{}'"),  # Likewise.
+    required("live_until", Timestamp),
+    nullable("reload_notice", sa.Text),  # Why a worker with --reload does not run the saved code.
+    required("role", sa.Text, default="SESSION_USER"),  # The database role with which it connects.
+    nullable("workspace_ids", ARRAY(sa.Uuid)),  # Those that it serves. NULL for all.
+    nullable("code", JSONB),  # What it has loaded.
+    required("is_forced", sa.Boolean, default="false"),  # Even an earlier release is to become current.
+    nullable("answered_at", Timestamp),  # When the server accepted or refused the code.
+    nullable("refusal", sa.Text),
+    sa.PrimaryKeyConstraint("worker"),
+)
+
+# The release to which a queue worker belongs in one workspace.
+worker_releases = table(
+    "worker_releases",
+    required("worker", sa.Text, sa.ForeignKey("release_workers.worker", ondelete="CASCADE")),
+    required("workspace_id", sa.Uuid),
+    required("release", sa.Text),
+    required("digests", ARRAY(sa.Text)),  # Of the workflows that it has loaded for that workspace.
+    sa.PrimaryKeyConstraint("worker", "workspace_id"),
+    release_fk(),
+    index("worker_releases_by_release", "workspace_id, release"),
+)
+
+# A release that a worker of 0.3.0 has deployed. A trigger copies it to `workspace_releases`.
 releases = table(
     "releases",
     required("name", sa.Text),
@@ -102,17 +153,6 @@ releases = table(
     nullable("current_since", Timestamp),
     sa.PrimaryKeyConstraint("name"),
     index("releases_current", "application", where="current_since IS NOT NULL", unique=True),
-)
-
-# A queue worker that has loaded a release.
-release_workers = table(
-    "release_workers",
-    required("worker", sa.Text),
-    required("release", sa.Text, sa.ForeignKey("releases.name", ondelete="CASCADE")),
-    required("digests", ARRAY(sa.Text)),  # Of the workflows that it has loaded.
-    required("live_until", Timestamp),
-    nullable("reload_notice", sa.Text),  # Why a worker with --reload does not run the saved code.
-    sa.PrimaryKeyConstraint("worker"),
 )
 
 # A workflow that a queue worker of 0.2.0 had loaded. The upgrade empties it. It stays because 0.3.0 reads it.

@@ -110,6 +110,9 @@ process_heartbeats = table(
     required("started_at", Timestamp, default="statement_timestamp()"),
     required("steady_since", Timestamp, default="statement_timestamp()"),  # It has missed no heartbeat since.
     required("seen_at", Timestamp, default="statement_timestamp()"),
+    required(
+        "database_role", sa.Text, default="SESSION_USER"
+    ),  # A worker sees only its own credential's rows.
     sa.PrimaryKeyConstraint("id"),
 )
 

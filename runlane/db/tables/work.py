@@ -9,6 +9,7 @@ from runlane.db.tables.base import (
     created_at,
     index,
     nullable,
+    release_fk,
     required,
     table,
     tenant_fk,
@@ -176,6 +177,8 @@ work_kinds = table(
     nullable("triggered_since", Timestamp),  # When any worker first declared this `cron` or `on`.
     required("signature", sa.Text, default="''"),  # Not in `spec`, where 0.1.0 allows no new key.
     required("workflow", sa.Text, default="''"),  # Set for a step's own function, and empty for a task.
+    required("role", sa.Text, default="SESSION_USER"),  # The database role with which the worker connects.
+    nullable("workspace_ids", ARRAY(sa.Uuid)),  # Those that the worker serves. NULL for all.
     sa.PrimaryKeyConstraint("name", "worker"),
 )
 
@@ -194,11 +197,34 @@ work_starts = table(
 # A task or step function that a worker of a release has loaded.
 release_tasks = table(
     "release_tasks",
-    required("release", sa.Text, sa.ForeignKey("releases.name", ondelete="CASCADE")),
+    required("workspace_id", sa.Uuid),
+    required("release", sa.Text),
     required("name", sa.Text),
     required("types", JSONB),  # The SDK's `TaskTypes`.
     required("modules", ARRAY(sa.Text)),  # The `--app` modules that lead to it.
     required("queues", ARRAY(sa.Text)),  # Those that the release has had workers for, or empty for all.
-    sa.PrimaryKeyConstraint("release", "name"),
-    index("release_tasks_name", "name"),
+    sa.PrimaryKeyConstraint("workspace_id", "release", "name"),
+    release_fk(),
+    index("release_tasks_name", "workspace_id, name"),
+)
+
+# A database role for the workers of applications. See `runlane.work.credentials`.
+worker_credentials = table(
+    "worker_credentials",
+    required("role", sa.Text),
+    nullable("workspace_ids", ARRAY(sa.Uuid)),  # NULL for all, including future ones.
+    required("verifier", sa.Text),  # The password's SCRAM hash, from which a restore recreates the role.
+    required("retired_verifiers", ARRAY(sa.Text), default="'{}'"),
+    created_at(),
+    nullable("rotated_at", Timestamp),
+    nullable("revoked_at", Timestamp),
+    sa.PrimaryKeyConstraint("role"),
+)
+
+# The single row with the end of the names of the server's own channels. See `runlane.db.listener`.
+channel_secret = table(
+    "channel_secret",
+    required("singleton", sa.Boolean, default="true"),
+    required("secret", sa.Text),
+    sa.PrimaryKeyConstraint("singleton"),
 )

@@ -9,7 +9,7 @@ from api.health.model import CheckLevel, CheckResult
 from runlane.clients import temporal
 from runlane.local.doctor.definitions import check_definitions
 from runlane.local.doctor.host import check_installation
-from runlane.local.doctor.servers import check_owner, check_postgres, check_redis
+from runlane.local.doctor.servers import check_owner, check_postgres, check_redis, check_worker_roles
 from runlane.local.doctor.temporal import check_gateway, check_temporal
 from runlane.settings import Settings
 
@@ -19,6 +19,7 @@ Diagnostic = Callable[[Settings], Awaitable[list[CheckResult]]]
 SETUP_CHECKS: Final[Sequence[tuple[str, Diagnostic]]] = (
     ("postgres", check_owner),
     ("postgres", check_postgres),
+    ("postgres", check_worker_roles),
     ("postgres", check_definitions),
     ("redis", check_redis),
     ("temporal", check_temporal),

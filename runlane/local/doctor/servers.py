@@ -8,6 +8,7 @@ from runlane.db.connection import open_connection
 from runlane.maintenance import migrate
 from runlane.maintenance.db_health import OpenTransaction, can_see_all_transactions, oldest_transaction
 from runlane.settings import Settings
+from runlane.work.workers import list_unlimited_workers
 
 STREAM_ENTRY_BYTES: Final = 1024
 """A generous estimate of the memory that a typical event takes in Redis."""
@@ -41,6 +42,21 @@ async def check_postgres(settings: Settings) -> list[CheckResult]:
         detail = f"Revision {revision} is from another version, as after a rollback. This one has {head}."
         checks.append(CheckResult("schema", CheckLevel.WARN, detail))
     return checks
+
+
+async def check_worker_roles(settings: Settings) -> list[CheckResult]:
+    """Name the workers of applications that connect as the system role instead of with a credential."""
+    async with open_connection(settings.database_system_url, "runlane-doctor", CHECK_TIMEOUT_S) as conn:
+        found = await list_unlimited_workers(conn)
+    if not found:
+        return []
+    detail = (
+        f"These workers can read and change every workspace, because they use the system role: "
+        f"{', '.join(f'{worker} ({application})' for worker, application in found)}. Give them a credential "
+        "from `runlane admin credential create`, and then change the system role's password. "
+        "See docs/operations/upgrading.md."
+    )
+    return [CheckResult("worker credentials", CheckLevel.WARN, detail)]
 
 
 async def check_redis(settings: Settings) -> list[CheckResult]:

@@ -58,10 +58,10 @@ async def adapt_step(context: CallContext, _item_id: UUID) -> Adaptation:
             raise Invalid("This item is not a step of a run.", code="step.none")
         run_id = job["run_id"]
         step_id = job["step_id"]
-        loader = CodeLoader(conn)
+        loader = CodeLoader(conn, workspace_id)
         code = await loader.load(job["release"])
         fan_outs = _list_fan_outs(job["definition"], step_id, code, job["subject_id"])
-        run = (await loader.load_runs(workspace_id, [run_id], fan_outs))[run_id]
+        run = (await loader.load_runs([run_id], fan_outs))[run_id]
         fit = RunFit(run, code, loader.releases)
         try:
             adaptation, added = await run_in_thread(

@@ -22,15 +22,16 @@ from runlane_sdk._transport.protocol import TaskTypes
 
 _RELEASES: Final = """
 SELECT name, created_at, workflows::text,
-  ARRAY(SELECT ARRAY[t.name, t.types::text] FROM release_tasks t WHERE t.release = r.name) AS tasks
-FROM releases r WHERE name = ANY ($1::text[])
+  ARRAY(SELECT ARRAY[t.name, t.types::text] FROM release_tasks t
+        WHERE t.workspace_id = $1 AND t.release = r.name) AS tasks
+FROM workspace_releases r WHERE workspace_id = $1 AND name = ANY ($2::text[])
 """
 # A signature says nothing about the input, which that release may declare differently.
 _TYPES_BY_SIGNATURE: Final = """
 SELECT n.name, n.signature, (
   SELECT (types - 'input')::text FROM release_tasks t
-  WHERE t.name = n.name AND t.types ->> 'signature' = n.signature LIMIT 1)
-FROM unnest($1::text[], $2::text[]) AS n (name, signature)
+  WHERE t.workspace_id = $1 AND t.name = n.name AND t.types ->> 'signature' = n.signature LIMIT 1)
+FROM unnest($2::text[], $3::text[]) AS n (name, signature)
 """
 
 _RUNS: Final = f"""
@@ -94,10 +95,11 @@ def _parse_workflows(text: str) -> dict[str, Document]:
 
 
 class CodeLoader:
-    """Reads the code of releases, each of them once."""
+    """Reads the code of a workspace's releases, each of them once."""
 
-    def __init__(self, conn: Connection) -> None:
+    def __init__(self, conn: Connection, workspace_id: UUID) -> None:
         self._conn = conn
+        self._workspace_id = workspace_id
         self.releases: dict[str | None, Code] = {}
 
     async def load(self, name: str | None) -> Code:
@@ -109,7 +111,8 @@ class CodeLoader:
         missing = set(names) - self.releases.keys()
         self.releases |= dict.fromkeys(missing, Code())
         wanted = list(filter(None, missing))
-        for name, created_at, text, rows in await self._conn.fetch(_RELEASES, wanted) if wanted else ():
+        found = await self._conn.fetch(_RELEASES, self._workspace_id, wanted) if wanted else ()
+        for name, created_at, text, rows in found:
             tasks = {task: parse_task_version(types, name, created_at) for task, types in rows}
             code = Code(_parse_workflows(text), tasks)
             self.releases[name] = await self._complete(code, name, created_at)
@@ -121,32 +124,34 @@ class CodeLoader:
         if not (names := [name for name in signatures if name not in code.tasks]):
             return code
         tasks = dict(code.tasks)
-        rows = await self._conn.fetch(_TYPES_BY_SIGNATURE, names, [signatures[name] for name in names])
+        rows = await self._conn.fetch(
+            _TYPES_BY_SIGNATURE, self._workspace_id, names, [signatures[name] for name in names]
+        )
         for name, signature, types in rows:
             unknown = TaskVersion(TaskTypes(signature=signature), release, created_at)
             tasks[name] = parse_task_version(types, release, created_at) if types else unknown
         return replace(code, tasks=tasks)
 
     async def load_runs(
-        self, workspace_id: UUID, run_ids: Sequence[UUID], fan_outs: FanOuts | None = None
+        self, run_ids: Sequence[UUID], fan_outs: FanOuts | None = None
     ) -> dict[UUID, RunData]:
         """Return runs with their ancestors, and load the releases that they refer to."""
-        rows = await self._conn.fetch(_RUNS, workspace_id, run_ids, fan_outs is None)
-        results = await self._load_results(workspace_id, run_ids, fan_outs)
+        rows = await self._conn.fetch(_RUNS, self._workspace_id, run_ids, fan_outs is None)
+        results = await self._load_results(run_ids, fan_outs)
         writers = (each.release for steps in results.values() for jobs in steps.values() for each in jobs)
         await self.load_all([*(row["release"] for row in rows), *writers])
         parents: Mapping[UUID, RunData] = {}
         if parent_ids := list({row["parent_id"] for row in rows if row["parent_step"]}):
-            parents = await self.load_runs(workspace_id, parent_ids, FanOuts((), (), UUID(int=0)))
+            parents = await self.load_runs(parent_ids, FanOuts((), (), UUID(int=0)))
         return {row["id"]: _build_run(row, results.get(row["id"], {}), parents) for row in rows}
 
     async def _load_results(
-        self, workspace_id: UUID, run_ids: Sequence[UUID], fan_outs: FanOuts | None
+        self, run_ids: Sequence[UUID], fan_outs: FanOuts | None
     ) -> dict[UUID, dict[str, list[StoredResult]]]:
         rows = await query.fetch_records(
             self._conn,
             _RESULTS,
-            workspace_id=workspace_id,
+            workspace_id=self._workspace_id,
             run_ids=run_ids,
             whole=list(fan_outs.whole) if fan_outs else None,
             single=[each for each in fan_outs.single if each not in fan_outs.whole] if fan_outs else [],

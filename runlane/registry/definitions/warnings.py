@@ -16,7 +16,7 @@ async def list_warnings(conn: Connection, workspace_id: UUID, definition: Defini
     tasks = {step.step_id: step.task for step in definition.steps if step.task}
     if not tasks:
         return warnings
-    kinds = await load_kinds(conn, set(tasks.values()))
+    kinds = await load_kinds(conn, workspace_id, set(tasks.values()))
     warnings += [
         f"No worker has loaded the task '{task}' of step '{step_id}', so no run can start. "
         "Correct the name, or start `runlane worker queue` with its module (--app)."

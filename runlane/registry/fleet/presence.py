@@ -28,6 +28,7 @@ from runlane.core import names
 from runlane.core.outcomes import Outcome
 from runlane.db import parking, query
 from runlane.db.connection import Connection, Record
+from runlane.db.listener import notify_servers
 from runlane.db.status_guards import status_in
 from runlane.db.tables import job_histories, outages, workers
 from runlane.registry.fleet import routing
@@ -283,4 +284,4 @@ async def send_control_message(conn: Connection, message: dict[str, object]) -> 
 
     The message goes to all API processes by NOTIFY. The process that the worker is connected to forwards it.
     """
-    await query.execute(conn, select(func.pg_notify(names.CONTROL_CHANNEL, orjson.dumps(message).decode())))
+    await notify_servers(conn, names.CONTROL_CHANNEL, [orjson.dumps(message).decode()])

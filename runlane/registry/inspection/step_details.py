@@ -245,7 +245,7 @@ async def _load_arguments(
             run_id=source.executed_in,
             step_id=result.step_id,
             subject_id=result.subject_id,
-            keeps_places=result.is_fan_out and await _keeps_places(conn, task, name),
+            keeps_places=result.is_fan_out and await _keeps_places(conn, ref.workspace_id, task, name),
             reader_run=ref.run_id,
             reader_step=ref.step_id,
         )
@@ -256,9 +256,9 @@ async def _load_arguments(
     return arguments
 
 
-async def _keeps_places(conn: Connection, task: str, parameter: str) -> bool:
+async def _keeps_places(conn: Connection, workspace_id: UUID, task: str, parameter: str) -> bool:
     """Return whether a parameter is a `list[T | None]`, which gets None for each job without a result."""
-    kind = (await load_kinds(conn, {task})).get(task)
+    kind = (await load_kinds(conn, workspace_id, {task})).get(task)
     schema = kind.payload_schema.get("properties", {}).get(parameter, {}) if kind else {}
     elements = [each.get("items", {}) for each in schema.get("anyOf", [schema])]
     return any({"type": "null"} in each.get("anyOf", [each]) for each in elements)

@@ -198,7 +198,7 @@ async def load_job_states(
         return {}
     rows = await query.fetch_records(conn, _JOBS, workspace_id=workspace_id, job_ids=job_ids)
     waiting = {row["kind"] for row in rows if row["item_status"] in _WAITING}
-    kinds = await load_kinds(conn, waiting) if waiting else {}
+    kinds = await load_kinds(conn, workspace_id, waiting) if waiting else {}
     warnings = await _load_warnings(conn, workspace_id, [row["item_id"] for row in rows if row["item_id"]])
     return {row["id"]: _build_job(row, kinds, warnings.get(row["item_id"])) for row in rows}
 

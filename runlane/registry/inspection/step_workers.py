@@ -46,7 +46,7 @@ SELECT s.step_id, s.task, s.tool_id, t.toolset,
   ) AS incompatible,
   ARRAY(
     SELECT k.worker FROM work_kinds k, LATERAL (
-      SELECT k.name AS kind, k.spec ->> 'lane' AS lane, ARRAY(
+      SELECT s.workspace_id, k.name AS kind, k.spec ->> 'lane' AS lane, ARRAY(
         SELECT unnest(i.refused_by)
         FROM jobs j JOIN work_items i ON i.workspace_id = $1 AND i.id = j.work_item_id
         WHERE j.run_id = $2 AND j.step_id = s.step_id AND j.completed_at IS NULL) AS refused_by) item

@@ -1,31 +1,32 @@
-"""Making a release current, which saves its workflows as ordinary definitions and schedules.
+"""Making a release current in its workspace, which saves its workflows as ordinary definitions and schedules.
 
 Callers, schedules and events therefore need to know nothing about releases. All functions need the system
 role and the caller's transaction.
 """
 
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Final
 from uuid import UUID
 
 from sqlalchemy import func, select, update
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
-from runlane.core.errors import Conflict, Forbidden, Invalid, NotFound, Refused
+from runlane.core.errors import Conflict, Invalid, NotFound, Refused
 from runlane.core.names import workspace_subject
 from runlane.core.schedule_spec import DEFAULT_CATCH_UP_S, Overlap
 from runlane.db import locks, parking, query
 from runlane.db.connection import Connection
-from runlane.db.tables import releases, workflow_definitions
 from runlane.db.tables import schedules as schedule_table
+from runlane.db.tables import workflow_definitions, workspace_releases
 from runlane.registry.automation import schedules
 from runlane.registry.automation.schedules import NewSchedule, ScheduleChanges, ScheduleRow
 from runlane.registry.definitions import service as definitions
 from runlane.registry.lifecycle.states import Priority
-from runlane.registry.releases.model import Declaration, Release, declare
+from runlane.registry.releases import stored
+from runlane.registry.releases.model import Declaration, Release
 from runlane.work.enqueue import NOTIFY_WORKERS
-from runlane.work.triggers import select_workspaces
 from runlane_sdk._transport.protocol import WorkflowSpec
 
 LOOP: Final = parking.Loop("workflow registrations")
@@ -33,13 +34,26 @@ LOOP: Final = parking.Loop("workflow registrations")
 
 _AUTHOR_PREFIX: Final = "application:"
 _saved: Final = workflow_definitions.c
-_DECLARED: Final = select(_saved.id, _saved.workspace_id, _saved.name, _saved.declaration).where(
-    _saved.deleted_at.is_(None)
-)
 
 _HAS_WORKER: Final = """
-SELECT EXISTS (SELECT FROM release_workers w JOIN releases r ON r.name = w.release
-               WHERE r.application = $1 AND w.live_until > statement_timestamp())
+SELECT EXISTS (
+  SELECT FROM worker_releases m JOIN release_workers w USING (worker)
+  JOIN workspace_releases r ON (r.workspace_id, r.name) = (m.workspace_id, m.release)
+  WHERE m.workspace_id = $1 AND r.application = $2 AND w.live_until > statement_timestamp())
+"""
+
+# A worker of 0.3.0 saves the workflows of what the table `releases` calls current, on each heartbeat. Once
+# that release is replaced, an empty one takes its place there.
+_SUPERSEDE_LEGACY: Final = """
+WITH replaced AS (
+  UPDATE releases SET current_since = NULL
+  WHERE application = $2 AND current_since IS NOT NULL AND name <> $3
+    AND name IN (SELECT name FROM workspace_releases WHERE workspace_id = $1)
+  RETURNING application
+)
+INSERT INTO releases (name, application, revision, modules, workflows, current_since)
+SELECT application || '@', application, '', '{}', '{}', clock_timestamp() FROM replaced
+ON CONFLICT (name) DO UPDATE SET current_since = excluded.current_since
 """
 
 # A workflow that comes back keeps its ID, and with it its waiting events, its versions and its runs.
@@ -51,121 +65,117 @@ UPDATE workflow_definitions SET deleted_at = NULL WHERE id = (
 """
 
 
-async def find_current(conn: Connection, application: str) -> Release | None:
-    statement = select(releases).filter_by(application=application)
-    return await query.fetch_optional(conn, statement.where(releases.c.current_since.is_not(None)), Release)
-
-
-async def load_saved_workflows(conn: Connection, application: str) -> dict[str, Declaration]:
-    """Return an application's workflows that runs can start from now, by name."""
-    rows = await query.fetch_records(conn, _DECLARED.where(application == definitions.APPLICATION))
-    return {  # A declaration from before 0.3.0 lacks the digest, which SQL cannot compute.
-        name: declare(application, each["modules"], WorkflowSpec(**each["spec"])) | each
-        for _, _, name, each in rows
-    }
-
-
-async def make_current(conn: Connection, release: Release, rollback: AuditContext | None = None) -> None:
+async def make_current(
+    conn: Connection, release: Release, rollback: AuditContext | None = None, *, role: str = ""
+) -> None:
     """Save a release's workflows and remove the application's others. The caller must hold the lock.
+
+    `role` is the database role of the worker that deploys it, for the audit log.
 
     Raises:
         Invalid: A workflow is not valid (`kind.application`). The caller must then roll back.
     """
-    author = _build_author(release)
-    wanted = set()
-    for name, declaration in release.workflows.items():
-        wanted |= {(each, name) for each in await _find_workspaces(conn, name, declaration)}
-    saved = await query.fetch_records(conn, _DECLARED.where(release.application == definitions.APPLICATION))
-    for definition_id, workspace_id, name, declaration in saved:
-        if (workspace_id, name) not in wanted:
+    workspace_id = release.workspace_id
+    author = _build_author(release, role)
+    saved = await stored.list_saved(conn, workspace_id, release.application)
+    for definition_id, name, declaration in saved:
+        if name not in release.workflows:
             await _set_schedule(conn, workspace_id, WorkflowSpec(definition={"name": name}), author)
             await definitions.delete_definition(conn, workspace_id, definition_id, author)
             await _mark(conn, definition_id, release, declaration)  # Keeps its waiting events.
-    for workspace_id, name in sorted(wanted):
-        await _save(conn, workspace_id, release, name, is_deploy=True)
+    for name in sorted(release.workflows):
+        await _save(conn, release, name, author, is_deploy=True)
+    if saved or release.workflows:
+        await conn.execute(_SUPERSEDE_LEGACY, workspace_id, release.application, release.name)
     if release.current_since:
         return
-    is_current = (releases.c.application == release.application, releases.c.current_since.is_not(None))
-    await query.execute(conn, update(releases).where(*is_current).values(current_since=None))
-    await query.execute(
-        conn, update(releases).filter_by(name=release.name).values(current_since=func.clock_timestamp())
-    )
+    own = update(workspace_releases).filter_by(workspace_id=workspace_id, application=release.application)
+    is_current = workspace_releases.c.current_since.is_not(None)
+    await query.execute(conn, own.where(is_current).values(current_since=None))
+    await query.execute(conn, own.filter_by(name=release.name).values(current_since=func.clock_timestamp()))
     await conn.execute(NOTIFY_WORKERS)  # Its workers have left items to the release that was current.
-    action = AuditAction.RELEASE_ROLLBACK if rollback else AuditAction.RELEASE_DEPLOY
-    for workspace_id in sorted({each for each, _ in wanted} | {row["workspace_id"] for row in saved}):
-        entry = AuditEntry(action, workspace_id, workspace_subject(workspace_id), None, value=release.name)
-        await record_audit(conn, rollback or author, entry)
+    if saved or release.workflows:
+        action = AuditAction.RELEASE_ROLLBACK if rollback else AuditAction.RELEASE_DEPLOY
+        await record_audit(conn, rollback or author, _build_entry(action, release))
+
+
+async def record_addition(conn: Connection, release: Release, role: str) -> None:
+    """Audit a worker's additions to a release that is not current. Its runs' children may use them."""
+    author = replace(_build_author(release), reason=f"A worker with the role {role} has loaded it.")
+    await record_audit(conn, author, _build_entry(AuditAction.RELEASE_ADD, release))
 
 
 async def restore_missing(conn: Connection, release: Release, names: Collection[str]) -> None:
-    """Save these workflows of the current release where they are missing, as in a new workspace."""
+    """Save these workflows of the current release if they are missing, as after a person has deleted one."""
     for name in sorted(release.workflows.keys() & names):
-        for workspace_id in await _find_workspaces(conn, name, release.workflows[name]):
-            async with parking.isolate(conn, LOOP, f"{workspace_id}/{name}"):
-                await _save(conn, workspace_id, release, name, is_deploy=False)
+        async with parking.isolate(conn, LOOP, f"{release.workspace_id}/{name}"):
+            await _save(conn, release, name, _build_author(release), is_deploy=False)
 
 
 async def roll_back(
     conn: Connection, workspace_id: UUID | None, application: str, to: str | None, audit: AuditContext
-) -> Release:
-    """Make another release of an application current, and return it. Open runs keep their release.
+) -> list[Release]:
+    """Make another release of an application current, and return it for each workspace.
+
+    Open runs keep their release.
 
     Args:
-        workspace_id: The only workspace that may be affected, or None for an operator of the installation.
+        workspace_id: None for every workspace in which the application has workflows and that release.
         to: A release's name, with or without `APPLICATION@`. Defaults to the one that the current release
             replaced when it was deployed.
 
     Raises:
         NotFound: `release.not_found`.
-        Conflict: `release.no_previous`.
-        Forbidden: `release.shared` if either release has workflows in another workspace.
+        Conflict: `release.no_previous`, also if the workspaces had different releases before.
         Invalid: One of its workflows is no longer valid (`kind.application`).
     """
     await locks.lock(conn, LOOP.name)
-    current = await find_current(conn, application)
-    is_own = (_saved.workspace_id == workspace_id, application == definitions.APPLICATION)
-    if not current or (workspace_id and not await query.exists(conn, workflow_definitions, *is_own)):
+    row = workspace_releases.c
+    with_workflows = select(_saved.workspace_id).where(application == definitions.APPLICATION)
+    statement = select(workspace_releases).filter_by(application=application).order_by(row.workspace_id)
+    statement = statement.where(row.workspace_id.in_(with_workflows))
+    if workspace_id:
+        statement = statement.filter_by(workspace_id=workspace_id)
+    current = await query.fetch_all(conn, statement.where(row.current_since.is_not(None)), Release)
+    if not current:
         detail = f"Application {application!r} not found. See `runlane workflow releases`."
         raise NotFound(detail, code="release.not_found")
-    if not (name := to or current.previous):
-        detail = f"{current.name} is the first release. Name another one from `runlane workflow releases`."
-        raise Conflict(detail, code="release.no_previous")
-    name = f"{application}@{name.removeprefix(f'{application}@')}"
-    statement = select(releases).filter_by(application=application, name=name)
-    if not (release := await query.fetch_optional(conn, statement, Release)):
+    name = f"{application}@{(to or _find_previous(current)).removeprefix(f'{application}@')}"
+    if not (releases := await query.fetch_all(conn, statement.filter_by(name=name), Release)):
         detail = f"Release {name!r} not found. See `runlane workflow releases --all`."
         raise NotFound(detail, code="release.not_found")
-    for each in (*current.workflows.values(), *release.workflows.values()):
-        affected = await query.fetch_values(conn, select_workspaces(each["spec"]["workspace"]))
-        if workspace_id and set(affected) - {workspace_id}:
-            raise Forbidden(
-                f"The application {application!r} also has workflows in other workspaces. An operator can "
-                "roll it back in the console, or with a platform key and --platform.",
-                code="release.shared",
-            )
-    await make_current(conn, release, audit)
-    return release
+    for release in releases:
+        await make_current(conn, release, audit)
+    return releases
 
 
-def _build_author(release: Release) -> AuditContext:
+def _find_previous(current: Sequence[Release]) -> str:
+    previous = sorted({each.previous for each in current if each.previous})
+    if len(previous) == 1:
+        return previous[0]
+    if previous:
+        problem = f"The workspaces had different releases before: {', '.join(previous)}."
+    else:
+        problem = f"{current[0].name} is the first release."
+    detail = f"{problem} Name another one from `runlane workflow releases`."
+    raise Conflict(detail, code="release.no_previous")
+
+
+def _build_author(release: Release, role: str = "") -> AuditContext:
     """The operator has chosen the application, so it has every permission."""
+    source = f" A worker with the role {role} has deployed it." if role else ""
     return AuditContext(
         name=f"{_AUTHOR_PREFIX}{release.application}",
-        reason=f"The current release is {release.name}.",
+        reason=f"The current release is {release.name}.{source}",
         may_intrude=True,
         may_enqueue=True,
         may_read_events=True,
     )
 
 
-async def _find_workspaces(conn: Connection, name: str, declaration: Declaration) -> list[UUID]:
-    wanted = declaration["spec"]["workspace"]
-    if workspace_ids := await query.fetch_values(conn, select_workspaces(wanted)):
-        await parking.unpark(conn, LOOP, [name])
-    else:
-        problem = f"There is no workspace {wanted or 'yet'}. Create it, or correct workspace=."
-        await parking.park(conn, LOOP, name, problem)
-    return workspace_ids
+def _build_entry(action: AuditAction, release: Release) -> AuditEntry:
+    subject = workspace_subject(release.workspace_id)
+    return AuditEntry(action, release.workspace_id, subject, None, value=release.name)
 
 
 @asynccontextmanager
@@ -183,16 +193,18 @@ async def _reporting_conflicts(conn: Connection, name: str, unit: str) -> AsyncI
 
 
 async def _save(
-    conn: Connection, workspace_id: UUID, release: Release, name: str, *, is_deploy: bool
+    conn: Connection, release: Release, name: str, author: AuditContext, *, is_deploy: bool
 ) -> None:
+    workspace_id = release.workspace_id
     declaration = release.workflows[name]
     spec = WorkflowSpec(**declaration["spec"])
-    author = _build_author(release)
     async with _reporting_conflicts(conn, name, f"{workspace_id}/{name}/definition"):
         await definitions.QUOTA.lock(conn, workspace_id)  # A person could be saving the same name.
         is_named = (_saved.workspace_id == workspace_id, _saved.name == name)
-        if rows := await query.fetch_records(conn, _DECLARED.where(*is_named)):
-            await _check_owner(conn, name, rows[0]["declaration"], declaration, is_deploy=is_deploy)
+        if rows := await query.fetch_records(conn, stored.DECLARED.where(*is_named)):
+            await _check_owner(
+                conn, workspace_id, name, rows[0]["declaration"], declaration, is_deploy=is_deploy
+            )
         else:
             await conn.execute(_REVIVE, workspace_id, name, release.application)
         has_changed = not rows or rows[0]["declaration"].get("digest") != declaration["digest"]
@@ -210,14 +222,20 @@ async def _save(
 
 
 async def _check_owner(
-    conn: Connection, name: str, saved: Declaration | None, new: Declaration, *, is_deploy: bool
+    conn: Connection,
+    workspace_id: UUID,
+    name: str,
+    saved: Declaration | None,
+    new: Declaration,
+    *,
+    is_deploy: bool,
 ) -> None:
     """Raise `workflow.name_taken` unless the saved definition is the application's own."""
     if saved and saved["application"] == new["application"]:
         return
     # An application gets another name when its project is renamed, or moved while it has no name of its own.
     may_be_renamed = saved and is_deploy and set(saved["modules"]) <= set(new["modules"])
-    if saved and may_be_renamed and not await conn.fetchval(_HAS_WORKER, saved["application"]):
+    if saved and may_be_renamed and not await conn.fetchval(_HAS_WORKER, workspace_id, saved["application"]):
         return
     owner = f"the application {saved['application']}" if saved else "a person"
     detail = f"The definition {name!r} was saved by {owner}. Delete it, or rename the workflow."

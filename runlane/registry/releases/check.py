@@ -2,7 +2,7 @@
 """Finds the open runs and waiting tasks that a version of an application could not continue.
 
 The check before a deployment, the reports of a deployment and a rollback, and the list of releases all use
-this. It changes nothing, and needs the system role.
+this. It changes nothing, and needs the system role or a worker's credential.
 
 Source: `docs/guides/workflows/deploy.md`, "Check before you deploy".
 """
@@ -12,10 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Final
+from typing import Final, cast
 from uuid import UUID
-
-from sqlalchemy import select
 
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.offload import run_in_thread
@@ -23,15 +21,15 @@ from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP
-from runlane.db.tables import releases
 from runlane.registry.compatibility.step_fit import Code, RunData, RunFit, get_task_name
 from runlane.registry.compatibility.stored_runs import CodeLoader
-from runlane.registry.releases import activation
+from runlane.registry.releases import stored
 from runlane.registry.releases.model import Release, declare
 from runlane.work.declared_types import Misfit, Reader
 from runlane.work.release_tasks import load_versions
 from runlane.work.states import WorkStatus
 from runlane.work.task_versions import Call, TaskVersion
+from runlane.work.worker_scopes import serves_sql
 from runlane_sdk._engine.arguments import RunArguments
 from runlane_sdk._engine.definitions.model import StepDefinition
 from runlane_sdk._engine.definitions.task_fit import list_argument_errors
@@ -44,21 +42,23 @@ MAX_LISTED: Final = 10_000
 _BATCH_SIZE: Final = 100
 
 # The modules of each task that the application has had, as its latest worker has loaded them.
-_TASKS: Final = """
+_TASKS: Final = f"""
 SELECT DISTINCT ON (name) name, modules FROM (
-  SELECT t.name, t.modules, r.created_at FROM release_tasks t JOIN releases r ON r.name = t.release
-  WHERE r.application = $1
+  SELECT t.name, t.modules, r.created_at FROM release_tasks t
+  JOIN workspace_releases r ON (r.workspace_id, r.name) = (t.workspace_id, t.release)
+  WHERE r.workspace_id = $1 AND r.application = $2
   UNION ALL
-  SELECT name, modules, registered_at FROM work_kinds WHERE spec ->> 'application' = $1) known
+  SELECT name, modules, registered_at FROM work_kinds k
+  WHERE spec ->> 'application' = $2 AND {serves_sql("k", "$1")}) known
 ORDER BY name, created_at DESC
 """
-_OTHER_OWNER: Final = """
+_OTHER_OWNER: Final = f"""
 SELECT name, declaration ->> 'application' FROM workflow_definitions
 WHERE workspace_id = $1 AND name = ANY ($3::text[]) AND declaration ->> 'application' <> $2
   AND deleted_at IS NULL
 UNION ALL
-SELECT name, spec ->> 'application' FROM work_kinds
-WHERE name = ANY ($4::text[]) AND spec ->> 'application' <> $2 AND workflow = ''
+SELECT name, spec ->> 'application' FROM work_kinds k
+WHERE name = ANY ($4::text[]) AND spec ->> 'application' <> $2 AND workflow = '' AND {serves_sql("k", "$1")}
 LIMIT 1
 """
 _RUN_IDS: Final = f"""
@@ -67,12 +67,12 @@ SELECT id, closed_at IS NOT NULL AS has_ended FROM (
   UNION ALL
   SELECT id, release, closed_at FROM job_histories
   WHERE workspace_id = $1 AND closed_at IS NOT NULL AND cardinality(owed_undos) > 0) h
-WHERE release IN (SELECT name FROM releases WHERE application = $2)
+WHERE release IN (SELECT name FROM workspace_releases WHERE workspace_id = $1 AND application = $2)
   OR EXISTS (SELECT FROM run_steps WHERE run_id = h.id AND task = ANY ($3::text[]) {AS_LOOKUP})
 ORDER BY id
 """
 _BUSY_WORKSPACES: Final = f"""
-SELECT id FROM workspaces s
+SELECT id FROM unnest($1::uuid[]) AS s (id)
 WHERE EXISTS (SELECT FROM job_histories WHERE workspace_id = s.id AND closed_at IS NULL)
   OR EXISTS (SELECT FROM job_histories WHERE workspace_id = s.id AND cardinality(owed_undos) > 0)
   OR EXISTS (SELECT FROM work_items
@@ -119,7 +119,7 @@ class ReleaseCheck:
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """What one worker would load. See `Registrar`."""
+    """What one worker would load. See `LoadedCode`."""
 
     application: str
     modules: Sequence[str]
@@ -167,15 +167,17 @@ async def check_candidate(conn: Connection, workspace_id: UUID, candidate: Candi
             f"If it is a version of that application, set RUNLANE_WORK_APP_NAME={owner[1]}."
         )
         raise Conflict(detail, code="release.other_application")
-    saved = await activation.load_saved_workflows(conn, application)
-    release = Release("", application, "", [], saved).including(candidate.modules, loaded)
+    saved = await stored.load_saved_workflows(conn, workspace_id, application)
+    release = Release(workspace_id, "", application, "", [], saved).including(candidate.modules, loaded)
     now = datetime.now(UTC)
     code = Code(
         {name: each["spec"]["definition"] for name, each in release.workflows.items()},
         {name: TaskVersion(types, "", now) for name, types in candidate.tasks.items()},
     )
     try:
-        return (await _Check(CodeLoader(conn), workspace_id, release, code, ()).run(conn)).to_check()
+        return (
+            await _Check(CodeLoader(conn, workspace_id), workspace_id, release, code, ()).run(conn)
+        ).to_check()
     except (TypeError, LookupError, AttributeError, ValueError, RecursionError) as error:
         detail = (
             f"The description of the code is not valid ({type(error).__name__}). Let `runlane workflow "
@@ -188,17 +190,17 @@ async def check_release(
     conn: Connection, workspace_id: UUID, name: str, others: Sequence[str] = ()
 ) -> Findings:
     """Judge a stored release, and count what each of the `others` can do about its stranded work."""
-    (release,) = await query.fetch_all(conn, select(releases).filter_by(name=name), Release)
-    loader = CodeLoader(conn)
+    release = cast("Release", await stored.find_release(conn, workspace_id, name))
+    loader = CodeLoader(conn, workspace_id)
     await loader.load_all([name, *others])
     return await _Check(loader, workspace_id, release, loader.releases[name], others).run(conn)
 
 
-async def check_everywhere(conn: Connection, name: str) -> ReleaseCheck:
-    """Judge a stored release in every workspace that has unfinished runs or tasks."""
+async def check_everywhere(conn: Connection, releases: Mapping[UUID, str]) -> ReleaseCheck:
+    """Judge a stored release of each of several workspaces, if that has unfinished runs or tasks."""
     total = Findings()
-    for workspace_id in await query.fetch_values(conn, _BUSY_WORKSPACES):
-        found = await check_release(conn, workspace_id, name)
+    for workspace_id in await query.fetch_values(conn, _BUSY_WORKSPACES, list(releases)):
+        found = await check_release(conn, workspace_id, releases[workspace_id])
         total.runs += found.runs
         total.tasks += found.tasks
         total.total += found.total
@@ -218,18 +220,18 @@ class _Check:
         self._others = {name: loader.releases[name] for name in others}
         self._findings = Findings(needs=dict.fromkeys(others, 0))
         self._modules: dict[str, list[str]] = {}
-        self._versions: Mapping[str, Sequence[TaskVersion]] = {}
+        self._versions: Mapping[tuple[UUID, str], Sequence[TaskVersion]] = {}
 
     async def run(self, conn: Connection) -> Findings:
         workspace_id = self._workspace_id
         application = self._release.application
-        self._modules = {row[0]: row[1] for row in await conn.fetch(_TASKS, application)}
+        self._modules = {row[0]: row[1] for row in await conn.fetch(_TASKS, workspace_id, application)}
         names = list(self._modules)
-        self._versions = await load_versions(conn, application, names)
+        self._versions = await load_versions(conn, [workspace_id], application, names)
         runs = await conn.fetch(_RUN_IDS, workspace_id, application, names)
         for start in range(0, len(runs), _BATCH_SIZE):
             has_ended = {row[0]: row[1] for row in runs[start : start + _BATCH_SIZE]}
-            batch = await self._loader.load_runs(workspace_id, list(has_ended))
+            batch = await self._loader.load_runs(list(has_ended))
             await run_in_thread(workspace_id, partial(self._judge_runs, batch, has_ended))
         for status in (WorkStatus.RUNNABLE, WorkStatus.PENDING):
             after = UUID(int=0)
@@ -244,14 +246,14 @@ class _Check:
 
     def _judge_runs(self, runs: Mapping[UUID, RunData], has_ended: Mapping[UUID, bool]) -> None:
         findings = self._findings
-        for run_id, stored in runs.items():
-            name = stored.definition["name"]
+        for run_id, data in runs.items():
+            name = data.definition["name"]
             declared = self._release.workflows.get(name)
             if declared and not self._is_loaded(declared["modules"]):
                 findings.unchecked.add(name)
                 continue
             findings.runs += 1
-            run = _correct_undos(stored, self._code) if has_ended[run_id] else stored
+            run = _correct_undos(data, self._code) if has_ended[run_id] else data
             misfits = list(self._list_misfits(run, self._code))
             for step_id, misfit in misfits:
                 findings.add(
@@ -285,7 +287,7 @@ class _Check:
                 continue
             findings.tasks += 1
             call = query.to_row(row, Call)
-            versions = self._versions.get(name, ())
+            versions = self._versions.get((self._workspace_id, name), ())
             if not (misfit := _find_call_misfit(name, call, versions, self._code)):
                 continue
             writers = [each.release for each in versions if each.released_at <= call.created_at]

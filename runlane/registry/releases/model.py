@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Self, TypedDict
+from uuid import UUID
 
 from runlane.work.registry import encode_canonical
 from runlane_sdk._transport.protocol import WorkflowSpec
@@ -31,8 +32,9 @@ def declare(application: str, modules: Sequence[str], spec: WorkflowSpec) -> Dec
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """One version of an application."""
+    """One version of an application, with its workflows in one workspace."""
 
+    workspace_id: UUID
     name: str
     """`APPLICATION@REVISION`, and a number if that revision has had other workflows before."""
     application: str

@@ -32,6 +32,8 @@ class ReleaseSummary:
     needed_for: str | None = described("What its workers are needed for, in words.")
 
 
+_MEMBERS: Final = "worker_releases m JOIN release_workers w USING (worker)"
+
 # Index: job_histories_open_by_workspace.
 _RELEASES: Final = f"""
 SELECT name, application, is_current, previous, workers, open_runs, created_at, NULL AS is_needed,
@@ -40,42 +42,45 @@ FROM (
   SELECT r.name, r.application, r.current_since IS NOT NULL AS is_current, r.previous, r.created_at,
     coalesce(w.workers, '{{}}') AS workers, coalesce(h.open_runs, 0) AS open_runs,
     row_number() OVER (PARTITION BY r.application ORDER BY r.created_at DESC) AS age
-  FROM releases r
-  LEFT JOIN (SELECT release, array_agg(worker ORDER BY worker) AS workers FROM release_workers
-             WHERE live_until > statement_timestamp() GROUP BY release) w ON w.release = r.name
+  FROM workspace_releases r
+  LEFT JOIN (SELECT m.release, array_agg(worker ORDER BY worker) AS workers FROM {_MEMBERS}
+             WHERE m.workspace_id = $1 AND live_until > statement_timestamp() GROUP BY m.release
+  ) w ON w.release = r.name
   LEFT JOIN (SELECT release, count(*) AS open_runs FROM job_histories
              WHERE workspace_id = $1 AND closed_at IS NULL GROUP BY release) h ON h.release = r.name
-  WHERE h.release IS NOT NULL OR r.application IN (
-    SELECT declaration ->> 'application' FROM workflow_definitions WHERE workspace_id = $1)
+  WHERE r.workspace_id = $1 AND (h.release IS NOT NULL OR r.application IN (
+    SELECT declaration ->> 'application' FROM workflow_definitions WHERE workspace_id = $1))
 ) listed
 WHERE $2 OR is_current OR workers <> '{{}}' OR open_runs > 0 OR age <= {RECENT_RELEASES}
 ORDER BY application, age
 """
 
-# What the online workers of the release $1 serve, and the current release $2 has, or may have in a module
+# What the online workers of the release $2 serve, and the current release $3 has, or may have in a module
 # that it has not loaded, without a worker.
-_UNSERVED: Final = """
+_UNSERVED: Final = f"""
 SELECT CASE WHEN t.name IS NULL THEN 'the modules ' || array_to_string(k.modules, ', ')
   ELSE 'the queue ' || (k.spec ->> 'lane') END
-FROM release_workers w JOIN work_kinds k USING (worker) JOIN releases current ON current.name = $2
-LEFT JOIN release_tasks t ON t.release = current.name AND t.name = k.name
-WHERE w.release = $1 AND w.live_until > statement_timestamp()
-  AND (k.lanes = '{}' OR k.spec ->> 'lane' = ANY (k.lanes))
+FROM {_MEMBERS} JOIN work_kinds k USING (worker)
+JOIN workspace_releases current ON current.workspace_id = $1 AND current.name = $3
+LEFT JOIN release_tasks t ON t.workspace_id = $1 AND t.release = current.name AND t.name = k.name
+WHERE m.workspace_id = $1 AND m.release = $2 AND w.live_until > statement_timestamp()
+  AND (k.lanes = '{{}}' OR k.spec ->> 'lane' = ANY (k.lanes))
   AND CASE WHEN t.name IS NULL THEN NOT k.modules <@ current.modules
-    ELSE t.queues <> '{}' AND k.spec ->> 'lane' <> ALL (t.queues) END
+    ELSE t.queues <> '{{}}' AND k.spec ->> 'lane' <> ALL (t.queues) END
 ORDER BY 1 LIMIT 1
 """
 
 
 def workers_sql(definition: str, since: str = "statement_timestamp()") -> str:
     """Build the FROM clause for the workers, of any release, that have a saved definition's exact version."""
-    return f"""FROM release_workers
-  WHERE live_until > {since} AND {definition}.declaration ->> 'digest' = ANY (digests)"""
+    return f"""FROM {_MEMBERS} WHERE m.workspace_id = {definition}.workspace_id
+  AND w.live_until > {since} AND {definition}.declaration ->> 'digest' = ANY (m.digests)"""
 
 
 _SERVICE: Final = f"""
 SELECT d.name, d.release, d.declaration ->> 'application', r.previous, w.workers, w.notice
-FROM workflow_definitions d JOIN releases r ON r.name = d.release,
+FROM workflow_definitions d
+JOIN workspace_releases r ON (r.workspace_id, r.name) = (d.workspace_id, d.release),
   LATERAL (SELECT count(*) AS workers, max(reload_notice) AS notice {workers_sql("d")}) w
 WHERE d.workspace_id = $1 AND d.deleted_at IS NULL AND ($2::text IS NULL OR d.name = $2)
 ORDER BY d.name
@@ -94,7 +99,8 @@ async def list_releases(conn: Connection, workspace_id: UUID, *, is_complete: bo
         if replaced := [each.name for each in siblings if each.workers]:
             counts = (await check_release(conn, workspace_id, current.name, replaced)).needs
             for name in replaced:
-                needs[name] = _describe_need(counts[name], await conn.fetchval(_UNSERVED, name, current.name))
+                unserved = await conn.fetchval(_UNSERVED, workspace_id, name, current.name)
+                needs[name] = _describe_need(counts[name], unserved)
     return [
         replace(each, is_needed=bool(needs[each.name]), needed_for=needs[each.name])
         if each.name in needs

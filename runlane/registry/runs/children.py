@@ -270,11 +270,11 @@ class _Starter:
         source = self._step.for_each or self._options.input or ""
         writer, is_copied = await find_writer(self._conn, parent, source, job["subject_id"])
         if not is_copied:
-            release = await select_release(self._conn, name, parent.release, writer)
+            release = await select_release(self._conn, parent.workspace_id, name, parent.release, writer)
             return await self._find_workflow(release), given
         # The parent was rerun on its release, so its children follow, whichever release wrote their input.
         found = await self._find_workflow(parent.release)
-        written = (await CodeLoader(self._conn).load(writer)).find_input_type(name)
+        written = (await CodeLoader(self._conn, parent.workspace_id).load(writer)).find_input_type(name)
         wanted = declare(found.definition.input_schema)
         try:
             values = (

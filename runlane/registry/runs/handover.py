@@ -132,7 +132,7 @@ async def _load_target(conn: Connection, run: LockedRun, target: Definition) -> 
 
 async def _check_children(conn: Connection, parent: LockedRun, release: str | None) -> None:
     """Refuse now what would otherwise fail the new run when it comes to resume a child."""
-    workflows = (await CodeLoader(conn).load(release)).workflows
+    workflows = (await CodeLoader(conn, parent.workspace_id).load(release)).workflows
     for (child_id,) in await conn.fetch(_UNFINISHED_CHILDREN, parent.workspace_id, parent.id):
         child = await lock_run(conn, parent.workspace_id, child_id)
         if not (document := workflows.get(str(child.definition["name"]))):
@@ -157,8 +157,8 @@ async def _fit_values(
     conn: Connection, run: LockedRun, steps: Sequence[Step], target: ResolvedDefinition, repeated: set[str]
 ) -> LockedRun:
     """Return the run with the target's definition, or raise `run.no_fit` if its values do not fit that."""
-    loader = CodeLoader(conn)
-    stored = (await loader.load_runs(run.workspace_id, [run.id]))[run.id]
+    loader = CodeLoader(conn, run.workspace_id)
+    stored = (await loader.load_runs([run.id]))[run.id]
     code = await loader.load(target.release)
     document = _keep_options(target.definition.as_json(), run.definition, repeated)
     undone = list_undone(steps)

@@ -14,6 +14,7 @@ from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.listener import notify_servers
 from runlane.db.tables import job_attempts, jobs
 from runlane.registry.fleet.presence import send_control_message
 from runlane.registry.lifecycle.states import JobStatus
@@ -24,8 +25,6 @@ _MAX_PAYLOAD_BYTES: Final = 7_000
 
 _MAX_LINE_BYTES: Final = 6_000
 """Lines whose JSON encoding is longer are truncated."""
-
-_NOTIFY: Final = "SELECT pg_notify($1, n) FROM unnest($2::text[]) AS u (n)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +58,7 @@ async def publish_lines(conn: Connection, source: LogSource, first: int, lines: 
             lambda: _build_payloads(source, first, lines),
             size_chars=sum(map(len, lines)),
         )
-        await conn.execute(_NOTIFY, names.TAILS_CHANNEL, payloads)
+        await notify_servers(conn, names.TAILS_CHANNEL, payloads)
 
 
 async def request_tail(conn: Connection, job_id: UUID, job: TailedJob, *, is_new: bool) -> None:

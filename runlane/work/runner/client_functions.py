@@ -28,7 +28,7 @@ def register(functions: WorkerFunctions) -> None:
 
 async def _enqueue(context: CallContext, specs: list[FollowUpSpec]) -> list[tuple[UUID, bool]]:
     async with context.pool.acquire() as conn, conn.transaction():
-        kinds = await load_kinds(conn, {spec.kind for spec in specs})
+        kinds = await load_kinds(conn, context.workspace_id, {spec.kind for spec in specs})
         parent = {"parent": str(context.item_id)}
         items = [
             context.chain.pass_to(replace(item, provenance={**parent, **item.provenance}))

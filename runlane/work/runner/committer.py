@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from datetime import date, datetime, time, timedelta
 from itertools import groupby
 from typing import Any, Final
+from uuid import UUID
 
 import structlog
 
@@ -91,7 +92,8 @@ class Committer:
     async def _write(
         self, conn: Connection, item: InFlightItem, message: SuccessMessage, statements: Collection[str]
     ) -> ReportResult:
-        success = success_result(item, message, await self._kinds_of(conn, message.follow_ups))
+        workspace_id = item.claimed.workspace_id
+        success = success_result(item, message, await self._kinds_of(conn, workspace_id, message.follow_ups))
         (result,) = await complete_items(conn, [success])
         await record_logs(conn, [(success.ref, item.log)])
         if result.rejection or result.is_repeat:
@@ -105,7 +107,7 @@ class Committer:
             for write in writes:  # Only one of the branches runs.
                 await self.functions.write(context, name, write.args)
         specs = [build_follow_up(each) for each in context.effects.follow_ups]
-        follow_ups = follow_up_items(specs, await self._kinds_of(conn, specs))
+        follow_ups = follow_up_items(specs, await self._kinds_of(conn, workspace_id, specs))
         await enqueue_follow_ups(conn, [replace(success, follow_ups=follow_ups)])
         if message.events:
             await _publish(conn, item.claimed, message.events)
@@ -113,9 +115,11 @@ class Committer:
         await conn.execute("SELECT")
         return result
 
-    async def _kinds_of(self, conn: Connection, specs: Sequence[FollowUpSpec]) -> Mapping[str, AnyKind]:
+    async def _kinds_of(
+        self, conn: Connection, workspace_id: UUID, specs: Sequence[FollowUpSpec]
+    ) -> Mapping[str, AnyKind]:
         others = {spec.kind for spec in specs} - self.kinds.keys()
-        return {**await load_kinds(conn, others), **self.kinds} if others else self.kinds
+        return {**await load_kinds(conn, workspace_id, others), **self.kinds} if others else self.kinds
 
 
 async def _publish(conn: Connection, item: ClaimedItem, specs: Sequence[EventSpec]) -> None:

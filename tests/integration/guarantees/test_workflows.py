@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from runlane.registry.releases.registrations import Registrar
 from runlane.registry.runs import task_functions
 from runlane.work import queries
 from runlane_sdk._transport.protocol import WorkflowSpec
 from tests.support.api_harness import ApiHarness, Caller
+from tests.support.registry.fake_workers import FakeWorker
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.task_steps import Runs, echo, lanes
@@ -27,7 +27,7 @@ async def deployed(api: ApiHarness, caller: Caller, run_harness: RunHarness) -> 
     """Temporal, the lanes, and a queue worker that has registered the workflow `invoice`."""
     harness = replace(run_harness, workspace_id=caller.workspace_id)
     async with lanes(harness), queue_worker(api.settings, work_apps=invoice_workflow.__name__, work_slots=1):
-        await harness.until("SELECT true FROM release_workers, work_kinds k WHERE k.name = 'invoice.bill'")
+        await harness.until("SELECT true FROM worker_releases, work_kinds k WHERE k.name = 'invoice.bill'")
         yield Runs(api, caller, harness)
 
 
@@ -60,7 +60,7 @@ async def test_worker_of_another_version_leaves_a_step_alone(deployed: Runs) -> 
     definition["jobs"]["seats"]["signature"] = "of another version"
     definition["jobs"]["seats"]["config"] = {"discount": 30}
 
-    newer = Registrar(
+    newer = FakeWorker(
         "new", "runlane", "2", [invoice_workflow.__name__], [WorkflowSpec(definition=definition)]
     )
     async with deployed.api.pool.acquire() as conn, conn.transaction():

@@ -43,7 +43,6 @@ from runlane.registry.fleet.polls import WorkerPoll, record_polls
 from runlane.registry.fleet.presence import disconnect_silent
 from runlane.registry.inspection.queries import RunFilter
 from runlane.registry.jobs import attendance, watched_steps
-from runlane.registry.releases.registrations import Registrar
 from runlane.registry.runs.cancel import create_operation
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
@@ -60,6 +59,7 @@ from tests.support.bus.inboxes import sequence_events
 from tests.support.databases import Database
 from tests.support.factories import insert_pending_run, insert_target, insert_workspace
 from tests.support.health import run_check
+from tests.support.registry.fake_workers import FakeWorker
 from tests.support.registry.sweep_harness import open_sweep_harness
 from tests.support.registry.task_steps import KINDS, advance_changed_steps, echo
 from tests.support.registry.triggers import save
@@ -338,11 +338,12 @@ async def step_warnings(site: Site) -> Case:
 
 async def workflow_registrations(site: Site) -> Case:
     specs = [WorkflowSpec(definition={"name": name, "jobs": GATE}) for name in ("toxic", "b", "c")]
-    registrar = Registrar("worker", "shop", "1", ["shop"], specs)
+    registrar = FakeWorker("worker", "shop", "1", ["shop"], specs)
     await site.call(registrar.renew)  # A deploy is atomic, but a heartbeat restores each workflow by itself.
     await site.pool.execute("DELETE FROM workflow_definitions WHERE release IS NOT NULL")
     waiting = (
-        "releases, jsonb_object_keys(workflows) key WHERE key NOT IN (SELECT name FROM workflow_definitions)"
+        "workspace_releases, jsonb_object_keys(workflows) key "
+        "WHERE key NOT IN (SELECT name FROM workflow_definitions)"
     )
     return Case(partial(site.call, registrar.renew), "workflow_definitions", "toxic", waiting)
 

@@ -104,7 +104,7 @@ async def test_full_database_disk_is_named(settings: Settings, monkeypatch: pyte
             "work queue",
             """INSERT INTO work_kinds (name, spec, registered_at, worker, modules, lanes, live_until)
                VALUES ('bill', '{"workspace": "renamed"}', now(), 'w', '{}', '{}', 'infinity')""",
-            "bill never starts, because no workspace is named renamed",
+            "bill never starts, because its worker has no workspace renamed",
         ),
         ("api", "UPDATE api_replicas SET seen_at = '2020-01-01'", "No API process"),
     ],

@@ -14,7 +14,6 @@ from api.health.workspace_problems import find_workspace_problems
 from lanes.tasks.triggers import start_triggered
 from runlane.db.connection import Pool
 from runlane.inventory.sources.model import SourceKind
-from runlane.processes.queue_worker import run_queue_worker
 from runlane.registry.lifecycle.blocked_reasons import BlockCode, BlockedReason
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool
 from runlane.registry.runs.advance import AdvanceRequest
@@ -32,6 +31,7 @@ from tests.support.registry.triggers import save
 from tests.support.scanner.scan_host import enroll
 from tests.support.waiting import until
 from tests.support.work.work_queue_harness import KIND, QueueHarness, item
+from tests.support.work.work_runner_harness import run_worker
 
 pytestmark = pytest.mark.integration
 
@@ -273,7 +273,7 @@ async def test_worker_that_can_no_longer_import_its_tasks_is_named(
     stop = asyncio.Event()
 
     async with asyncio.TaskGroup() as group:
-        group.create_task(run_queue_worker(loaded, stop))
+        group.create_task(run_worker(loaded, stop))
         await until(lambda: queue.pool.fetch("SELECT FROM work_kinds"))
         (tmp_path / "vendor.py").unlink()
         await queue.add(item(1, kind="shop.mail"))

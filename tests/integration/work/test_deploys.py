@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
-from runlane.processes.queue_worker import register_application, run_queue_worker
+from runlane.processes.queue_worker import load_configured_application
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane.work.runner.process import Program
@@ -24,7 +24,7 @@ from runlane_sdk import (
     WorkKind,
 )
 from tests.support.waiting import until
-from tests.support.work.work_runner_harness import queue_worker
+from tests.support.work.work_runner_harness import queue_worker, register_stopped_worker, run_worker
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -54,7 +54,7 @@ async def wait_for_workers(pool: Pool, count: int) -> None:
 
 async def wait_for_reloads(pool: Pool, count: int) -> None:
     """Wait until so many versions of a reloading worker have become ready."""
-    await until(lambda: pool.fetchval("SELECT count(*) >= $1 FROM release_workers", count))
+    await until(lambda: pool.fetchval("SELECT count(answered_at) >= $1 FROM release_workers", count))
 
 
 async def test_rolling_deploy_and_rollback_under_load_fail_nothing(
@@ -76,7 +76,7 @@ async def test_rolling_deploy_and_rollback_under_load_fail_nothing(
         await until(
             lambda: pool.fetchval(
                 "SELECT count(DISTINCT w) = $1 FROM work_items, unnest(refused_by) w "
-                "WHERE w NOT IN (SELECT name FROM releases)",
+                "WHERE w NOT IN (SELECT name FROM workspace_releases)",
                 workers,
             )
         )
@@ -141,7 +141,7 @@ async def test_item_that_no_worker_can_run_says_so_and_waits(
 ) -> None:
     old = release(tmp_path / "1", OLD)
     new = release(tmp_path / "2", NEW.replace("@task", "@task(queue='renamed')"))
-    await register_application(settings.model_copy(update=new))
+    await register_stopped_worker(settings.model_copy(update=new))
     sent = await to_thread(client.enqueue, "shop.welcome", {"user": 1, "lang": "de"})
     with pytest.raises(TimeoutError, match="No running worker has this task"):
         await sent.aresult(0)
@@ -169,16 +169,16 @@ async def test_second_application_cannot_take_a_name_in_use(
     async with queue_worker(settings, **release(tmp_path / "shop", OLD)):
         await wait_for_workers(pool, 1)
         with pytest.raises(Invalid, match=r"belongs to the application 'shop', so 'twin-\w+'"):
-            await register_application(twin)
+            await register_stopped_worker(twin)
         (tmp_path / "twin/pyproject.toml").write_text("[project]\nname = 'twin'")
         with pytest.raises(Invalid, match="belongs to the application 'shop', so 'twin'"):
-            await register_application(twin)
+            await register_stopped_worker(twin)
 
     waiting = await to_thread(client.enqueue, "shop.welcome", {"user": 1})
     with pytest.raises(Invalid, match="'shop', so 'blog'"):
-        await register_application(blog)
+        await register_stopped_worker(blog)
     await waiting.acancel()
-    await register_application(blog)
+    await register_stopped_worker(blog)
     assert await pool.fetchval("SELECT array_agg(spec ->> 'application') FROM work_kinds") == ["blog"]
 
 
@@ -186,20 +186,20 @@ async def test_worker_stops_if_its_name_is_taken_while_it_starts(
     settings: Settings, pool: Pool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def register_both(settings: Settings, *args: str, **options: str) -> Program:
-        program = await register_application(settings, *args, **options)
+        program = await load_configured_application(settings, *args, **options)
         async with pool.acquire() as conn:
             await register_kinds(conn, [WorkKind(name="shop.welcome", payload=Payload)], "rival")
         return program
 
-    monkeypatch.setattr("runlane.processes.queue_worker.register_application", register_both)
+    monkeypatch.setattr("runlane.processes.queue_worker.load_configured_application", register_both)
     with pytest.raises(Invalid, match="so 'shop' cannot define it"):
-        await run_queue_worker(settings.model_copy(update=release(tmp_path, OLD)), asyncio.Event())
+        await run_worker(settings.model_copy(update=release(tmp_path, OLD)), asyncio.Event())
 
 
 async def test_refused_item_does_not_count_toward_the_rate(
     settings: Settings, pool: Pool, client: Client, tmp_path: Path
 ) -> None:
-    await register_application(settings.model_copy(update=release(tmp_path / "2", NEW)))
+    await register_stopped_worker(settings.model_copy(update=release(tmp_path / "2", NEW)))
     await to_thread(client.enqueue, "shop.welcome", {"user": 1, "lang": "de"})
     readable = await to_thread(client.enqueue, "shop.welcome", {"user": 1})
     old = release(tmp_path / "1", OLD.replace("@task", "@task(rate='1/hour')"))
@@ -337,12 +337,12 @@ async def test_two_functions_cannot_share_an_explicit_name(
         ):
             await load(tmp_path, "orders", client).aenqueue(7)
         with pytest.raises(Invalid, match=r"orders\.purge needs another name"):
-            await register_application(settings.model_copy(update=orders))
+            await register_stopped_worker(settings.model_copy(update=orders))
     with pytest.raises(Invalid, match="needs another name"):
-        await register_application(settings.model_copy(update=orders))
+        await register_stopped_worker(settings.model_copy(update=orders))
 
     (tmp_path / "users.py").unlink()  # Now the function has moved.
-    await register_application(settings.model_copy(update=orders))
+    await register_stopped_worker(settings.model_copy(update=orders))
 
 
 async def test_producer_of_another_project_is_refused(
@@ -351,7 +351,7 @@ async def test_producer_of_another_project_is_refused(
     shop, _ = (release(tmp_path / each, purge(each), "jobs") for each in ("shop", "blog"))
     for each in ("shop", "blog"):
         (tmp_path / each / "pyproject.toml").write_text(f"[project]\nname = '{each}'")
-    await register_application(settings.model_copy(update=shop))
+    await register_stopped_worker(settings.model_copy(update=shop))
 
     with pytest.raises(ApiError, match=r"the caller is blog:jobs\.purge"):
         await load(tmp_path / "blog", "jobs", client).aenqueue(7)
@@ -366,7 +366,7 @@ async def test_moved_task_keeps_its_items_and_callers_under_its_former_name(
 ) -> None:
     old = release(tmp_path, purge("old"), "jobs")
     new = release(tmp_path, purge("moved", "name='jobs.purge'"), "orders")
-    await register_application(settings.model_copy(update=old))
+    await register_stopped_worker(settings.model_copy(update=old))
     pending = await load(tmp_path, "jobs", client).aenqueue(1)
     await pool.execute("UPDATE work_kinds SET live_until = now() - interval '11 minutes'")
 
@@ -393,7 +393,7 @@ async def test_emitted_data_reaches_only_the_subscribed_version_and_is_redacted_
     old = release(tmp_path / "1", EMITTER.format(on="emitted:paid", version=1))
     new = release(tmp_path / "2", EMITTER.format(on=("emitted:paid", "emitted:refunded"), version=2))
     data = {"sku": "sk-1042", "next_page_token": "page-2", "nested": [{"password": "Zq7madeUp42x"}]}
-    await register_application(settings.model_copy(update=new))
+    await register_stopped_worker(settings.model_copy(update=new))
     async with queue_worker(settings, **old):
         await to_thread(client.enqueue, "shop.pay", {"names": ["paid", "refunded", "other"], "data": data})
         await until(

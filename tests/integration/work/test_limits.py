@@ -4,7 +4,7 @@ import json
 from collections import Counter
 from datetime import timedelta
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import pytest
 
@@ -166,7 +166,7 @@ async def test_sql_and_python_find_the_same_nested_key(
     )
     async with pool.acquire() as conn:
         await register_kinds(conn, [kind])
-        stored = (await load_kinds(conn))["sync"]
+        stored = (await load_kinds(conn, uuid4()))["sync"]
     others = [json.dumps(payload), '{"n": {"id": 8}}']
     await QueueHarness(pool, workspace_id).add(*(build_item(stored, each) for each in others))
     async with await open_pool(database.owner, size=1) as owner:

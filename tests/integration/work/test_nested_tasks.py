@@ -47,7 +47,7 @@ async def other(runner: RunnerHarness) -> RunnerHarness:
 
 @asynccontextmanager
 async def worker(runner: RunnerHarness, settings: Settings, slots: int = 1) -> AsyncIterator[None]:
-    async with runner.executor(slots, functions=build_functions(settings)) as executor:
+    async with runner.executor(slots, functions=build_functions()) as executor:
         claims = asyncio.create_task(executor.claim_forever("general"))
         try:
             yield

@@ -4,13 +4,14 @@ import signal
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
 from runlane.db.connection import encode_json
 from runlane.settings import Settings
 from runlane.telemetry import health
-from runlane.work.runner.executor import WorkExecutor
+from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from tests.support.waiting import is_process_alive, until
 from tests.support.work.work_queue_harness import another_workspace
 from tests.support.work.work_runner_harness import RunnerHarness, queue_worker, worker_process
@@ -59,31 +60,45 @@ async def test_idle_claim_lane_claims_only_when_its_own_items_are_due(
     assert await work_runner.pool.fetchval("SELECT count(*) FROM work_attempts") == 2
 
 
-async def test_reserved_slot_serves_only_extraction_items(
-    work_runner: RunnerHarness, settings: Settings
-) -> None:
+async def test_reserved_slot_serves_only_extraction_items(work_runner: RunnerHarness) -> None:
     general = [await work_runner.enqueue("hang", priority=1_000) for _ in range(2)]
-    async with queue_worker(settings):
+    async with work_runner.claiming(total=2, extraction=1):
         await work_runner.wait_for_log("begin")
         await work_runner.wait_for_status(await work_runner.enqueue("succeed", kind="read"), "done")
         assert await work_runner.queue.status(*general) == ["running", "runnable"]
+
+
+async def test_application_gets_every_slot_and_no_built_in_task(
+    work_runner: RunnerHarness, settings: Settings
+) -> None:
+    built_in = await work_runner.enqueue("", kind="freshness_sweep", priority=1_000, payload="{}")
+    for _ in range(2):
+        await work_runner.enqueue("hang")
+    async with queue_worker(settings):
+        await work_runner.wait_for_log("begin", 2)
+        assert await work_runner.queue.status(built_in) == ["runnable"]
+
+
+async def test_own_worker_reserves_slots_for_extraction(settings: Settings) -> None:
+    with patch("runlane.processes.queue_worker.ExecutorConfig", wraps=ExecutorConfig) as config:
+        async with queue_worker(settings, work_apps="", work_slots=8):
+            await until(lambda: config.called)
+
+    assert config.call_args.args[2] == WorkerSlots(total=8, extraction=3)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "slots", "reserved"), [("script", 1, 0), ("script", 3, 0), ("read", 2, 1)])
 async def test_next_free_slot_goes_to_another_workspace(
     work_runner: RunnerHarness,
-    settings: Settings,
-    monkeypatch: pytest.MonkeyPatch,
     kind: str,
     slots: int,
     reserved: int,
 ) -> None:
-    monkeypatch.setattr("runlane.work.runner.executor.EXTRACTION_SLOTS", reserved)
     other = replace(work_runner, workspace_id=(await another_workspace(work_runner.pool)).workspace_id)
     long_ago = datetime(2000, 1, 1, tzinfo=UTC)
     backlog = [await work_runner.enqueue("hang", kind, priority=1_000, run_after=long_ago) for _ in range(20)]
-    async with queue_worker(settings, work_slots=slots):
+    async with work_runner.claiming(slots, reserved):
         await work_runner.wait_for_log("begin", slots)
         item = await other.enqueue("hang", kind, priority=10)
         await work_runner.queue.cancel(backlog[0])

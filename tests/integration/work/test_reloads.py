@@ -14,12 +14,13 @@ import pytest
 from structlog.testing import capture_logs
 
 from runlane.db.connection import Pool
-from runlane.processes.queue_worker import register_application, run_queue_worker
+from runlane.processes.queue_worker import load_configured_application
 from runlane.settings import Settings
 from runlane.work.runner.pool import ProcessPool
 from runlane.work.runner.process import HandlerProcess, Program
 from runlane_sdk import Client
 from tests.support.waiting import is_process_alive, until
+from tests.support.work.work_runner_harness import run_worker
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -61,7 +62,7 @@ class Project:
         (self.folder / "shop.py").write_text(SOURCE.format(version=self.version, options=options))
 
     async def wait_for_versions(self, count: int) -> None:
-        await until(lambda: self.pool.fetchval("SELECT count(*) = $1 FROM release_workers", count))
+        await until(lambda: self.pool.fetchval("SELECT count(answered_at) = $1 FROM release_workers", count))
 
     async def reload(self, options: str = "") -> None:
         self.save(options)
@@ -73,12 +74,12 @@ class Project:
         changes = {"work_apps": "shop", "work_app_dir": self.folder, "drain_timeout_s": drain_s}
         settings = self.settings.model_copy(update=changes)
         worker = asyncio.create_task(
-            run_queue_worker(
-                settings, self.stop, python=sys.executable, reload=True, interrupt=self.interrupt
-            )
+            run_worker(settings, self.stop, python=sys.executable, reload=True, interrupt=self.interrupt)
         )
         try:
-            await until(lambda: worker.done() or self.pool.fetchval("SELECT true FROM release_workers"))
+            await until(
+                lambda: worker.done() or self.pool.fetchval("SELECT max(answered_at) FROM release_workers")
+            )
             assert not worker.done()
             yield worker
         finally:
@@ -146,9 +147,9 @@ async def test_version_starts_no_process_that_would_import_an_edit(
     async def load_late(*arguments: Any) -> Program:
         if project.version > 1:
             await loading.wait()
-        return await register_application(*arguments)
+        return await load_configured_application(*arguments)
 
-    monkeypatch.setattr("runlane.processes.queue_worker.register_application", load_late)
+    monkeypatch.setattr("runlane.processes.queue_worker.load_configured_application", load_late)
     async with project.serve():
         (handler,) = project.list_handlers()
         project.save()

@@ -246,6 +246,6 @@ async def test_restart_of_an_old_worker_changes_no_option(pool: Pool) -> None:
     await start(pool, "restarted", **old)
 
     async with pool.acquire() as conn:
-        kind = (await load_kinds(conn))[notify.kind.name]
+        kind = (await load_kinds(conn, uuid4()))[notify.kind.name]
     options = kind.queue, kind.priority, kind.concurrency, kind.rate, kind.max_attempts
     assert options == ("urgent", 9, 1, "100/hour", 1)

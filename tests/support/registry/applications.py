@@ -5,12 +5,12 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from runlane.registry.releases.registrations import Registrar
 from runlane.work.applications import register_kinds
 from runlane.work.kinds import ProcessLimits
 from runlane.work.runner.programs import load_application
 from runlane_sdk import Client
 from tests.support.api_harness import Caller
+from tests.support.registry.fake_workers import FakeWorker
 from tests.support.registry.manual_runs import Flow
 
 
@@ -38,5 +38,5 @@ async def register_application(flow: Flow, module: str, folder: Path) -> Any:
     async with harness.pool.acquire() as conn, conn.transaction():
         await register_kinds(conn, program.kinds, worker)
         names = (worker, program.application, program.revision)
-        await Registrar(*names, program.modules, workflows, program.types).renew(conn)
+        await FakeWorker(*names, program.modules, workflows, program.types).renew(conn)
     return program

@@ -187,7 +187,8 @@ def record(step, arguments):
 _STEP = """
 SELECT s.closed_at IS NOT NULL AS has_ended, s.status, w.failures, d.last_error,
   w.status = 'runnable' AND w.refused_by && ARRAY(
-    SELECT worker FROM release_workers WHERE release = 'shop@' || $3 AND live_until > now()) AS is_refused
+    SELECT worker FROM worker_releases m JOIN release_workers USING (worker)
+    WHERE m.release = 'shop@' || $3 AND live_until > now()) AS is_refused
 FROM run_steps s LEFT JOIN jobs j USING (run_id, step_id) LEFT JOIN work_items w ON w.id = j.work_item_id
 LEFT JOIN work_item_details d ON d.item_id = w.id
 WHERE s.run_id = $1 AND s.step_id = $2

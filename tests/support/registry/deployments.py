@@ -36,7 +36,8 @@ def note(*effect):
 """
 
 _IS_ONLINE = """
-SELECT count(*) FROM release_workers WHERE release = 'shop@' || $1 AND live_until > now()
+SELECT count(*) FROM worker_releases m JOIN release_workers USING (worker)
+WHERE m.release = 'shop@' || $1 AND live_until > now()
 """
 _REFUSAL = """
 SELECT last_error FROM jobs j JOIN work_items w ON w.id = j.work_item_id

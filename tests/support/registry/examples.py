@@ -20,7 +20,6 @@ from runlane.registry.automation.firings import DueFiring, process_firing
 from runlane.registry.automation.schedules import NewSchedule, create_schedule
 from runlane.registry.definitions.model import Definition, parse_definition
 from runlane.registry.lifecycle.states import Priority
-from runlane.registry.releases.registrations import Registrar
 from runlane.registry.runs import task_functions
 from runlane.registry.runs.start import RunRequest, resolve_request, start_run
 from runlane.work.application_events import publish
@@ -33,9 +32,11 @@ from runlane.work.runner.process import Program
 from runlane.work.runner.programs import load_application
 from runlane_sdk import Workflow
 from tests.support.paths import ROOT
+from tests.support.registry.fake_workers import FakeWorker
 from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.task_steps import lanes
 from tests.support.waiting import until
+from tests.support.work.worker_credentials import open_worker_pool
 
 FOLDER = ROOT / "examples" / "patterns"
 
@@ -184,7 +185,7 @@ async def running_examples(harness: RunHarness) -> AsyncIterator[None]:
         await register_kinds(conn, program.kinds, "examples")
         workspace = await conn.fetchval("SELECT name FROM workspaces WHERE id = $1", harness.workspace_id)
         workflows = [each.model_copy(update={"workspace": workspace}) for each in program.workflows]
-        await Registrar(workspace, program.application, workspace, program.modules, workflows).renew(conn)
+        await FakeWorker(workspace, program.application, workspace, program.modules, workflows).renew(conn)
         # Its cron schedule would stay in Temporal, and fire into later tests.
         await conn.execute("DELETE FROM commands WHERE kind = 'schedule'")
     async with serving(harness, program), harness.workers(), lanes(harness):
@@ -198,7 +199,8 @@ async def serving(harness: RunHarness, program: Program) -> AsyncIterator[None]:
     client_functions.register(functions)
     task_functions.register(functions)
     config = ExecutorConfig("examples", [program], WorkerSlots(1, 0), functions=functions)
-    async with WorkExecutor.open(harness.pool, config) as executor:
+    pool = await open_worker_pool(harness.owner_url)
+    async with pool, WorkExecutor.open(pool, config) as executor:
         claims = asyncio.create_task(executor.claim_forever("general"))
         try:
             yield

@@ -10,23 +10,26 @@ from datetime import timedelta
 from pathlib import Path
 from types import ModuleType
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from runlane.core.backoff import pause
-from runlane.db.connection import Pool, encode_json
-from runlane.processes.queue_worker import run_queue_worker
+from runlane.core.tasks import StoppedDuringStartup
+from runlane.db.connection import Pool, encode_json, open_transaction
+from runlane.processes.queue_worker import load_configured_application, run_queue_worker
 from runlane.settings import Settings
+from runlane.work.applications import mark_stopped, register_kinds
 from runlane.work.functions import WorkerFunctions
 from runlane.work.model import NewItem
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from runlane.work.runner.process import Program
 from runlane.work.runner.programs import built_in_program
 from runlane_sdk._discovery import find_handlers
-from runlane_sdk.kinds import KindSpec
+from runlane_sdk.kinds import ClaimLane, KindSpec
 from tests.support.paths import ROOT
 from tests.support.tuned_cli import ENTRY_POINT
 from tests.support.waiting import until
 from tests.support.work.work_queue_harness import QueueHarness
+from tests.support.work.worker_credentials import admitting, grant_credential
 
 APP = {
     "work_apps": "tests.support.work.sample_handlers,tests.support.work.ordinary_tasks",
@@ -43,13 +46,12 @@ async def queue_worker(
     release: str = "",
     **changes: object,
 ) -> AsyncIterator[None]:
-    """Run a queue worker in this process."""
+    """Run a queue worker in this process. That of an application has a credential, by default for all."""
     stop = asyncio.Event()
     values = {"work_slots": 2, "drain_timeout_s": 0.0} | APP | changes
     settings = settings.model_copy(update=values)
-    running = asyncio.create_task(
-        run_queue_worker(settings, stop, python=sys.executable, queues=queues, release=release, reload=reload)
-    )
+    options: dict[str, Any] = {"queues": queues, "release": release, "reload": reload}
+    running = asyncio.create_task(run_worker(settings, stop, python=sys.executable, **options))
     try:
         yield
     finally:
@@ -57,14 +59,35 @@ async def queue_worker(
         await running
 
 
+async def run_worker(settings: Settings, stop: asyncio.Event, **options: Any) -> None:
+    """Like `run_queue_worker`, but an application's worker gets a credential, and an API that admits it."""
+    if not settings.work_apps:
+        await run_queue_worker(settings, stop, **options)
+        return
+    url = settings.database_worker_url or await grant_credential(settings.database_url)
+    own = settings.model_copy(update={"database_worker_url": url}).for_application_worker()
+    async with admitting(settings):
+        with suppress(StoppedDuringStartup):  # A test may end before its worker has read the answer.
+            await run_queue_worker(own, stop, **options)
+
+
+async def register_stopped_worker(settings: Settings) -> Program:
+    """Register an application's tasks, as a worker does that stops before it claims anything."""
+    program = await load_configured_application(settings)
+    worker = uuid4().hex
+    async with open_transaction(settings.database_system_url, "test") as conn:
+        await register_kinds(conn, program.kinds, worker, program.modules, directory=program.directory)
+        await mark_stopped(conn, worker)
+    return program
+
+
 @asynccontextmanager
 async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess.Process]:
     """Run a queue worker as a subprocess, through the CLI."""
     environment = {
-        "RUNLANE_DATABASE_SYSTEM_URL": settings.database_system_url,
+        "RUNLANE_DATABASE_WORKER_URL": await grant_credential(settings.database_url),
         "RUNLANE_STATE_DIR": str(settings.state_dir),
-        "RUNLANE_WORK_SLOTS": "3",
-        "TEST_EXTRACTION_SLOTS": "1",
+        "RUNLANE_WORK_SLOTS": "2",
         "RUNLANE_DRAIN_TIMEOUT_S": "0",
     } | {f"RUNLANE_{name.upper()}": str(value) for name, value in APP.items()}
     process = await asyncio.create_subprocess_exec(
@@ -72,7 +95,8 @@ async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess
         env=os.environ | environment,
     )
     try:
-        yield process
+        async with admitting(settings):
+            yield process
     finally:
         with suppress(ProcessLookupError):
             process.kill()
@@ -136,6 +160,17 @@ class RunnerHarness:
         config = ExecutorConfig(worker, [program], WorkerSlots(total, extraction), **changes)
         async with WorkExecutor.open(self.pool, config) as executor:
             yield executor
+
+    @asynccontextmanager
+    async def claiming(self, total: int, extraction: int) -> AsyncIterator[None]:
+        """Run an executor with both claim lanes, as Runlane's own worker has them."""
+        async with self.executor(total, extraction) as executor:
+            loops = [asyncio.create_task(executor.claim_forever(claim_lane)) for claim_lane in ClaimLane]
+            try:
+                yield
+            finally:
+                for loop in loops:
+                    loop.cancel()
 
     def log_entries(self, label: str) -> list[str]:
         """Return the handlers' log entries with a label, in order, each as "<value> <pid>"."""

@@ -10,7 +10,7 @@ from lanes.sinks.projects import ProjectsSink
 from runlane.bridge.events import BusEvent
 from runlane.db.connection import Pool
 from runlane.maintenance.model import SweepPart
-from runlane.processes.queue_worker import build_functions
+from runlane.processes.built_in_tasks import build_functions
 from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.bus.receivers import Reply, receiver

@@ -16,7 +16,6 @@ from api.health.workspace_problems import find_workspace_problems
 from lanes.tasks.triggers import start_triggered
 from runlane.core.errors import Invalid
 from runlane.db.connection import Connection, open_pool, workspace_transaction
-from runlane.registry.releases.registrations import Registrar, Standing
 from runlane.work.applications import register_kinds
 from runlane.workspaces.api_keys import NewKey, create_key
 from runlane_sdk import Workflow
@@ -27,6 +26,7 @@ from tests.support.cli import Terminal
 from tests.support.console.client import links_of, signed_in, text_of
 from tests.support.databases import Database
 from tests.support.old_rows import convert_old_rows
+from tests.support.registry.fake_workers import FakeWorker
 from tests.support.registry.triggers import end_runs
 
 pytestmark = pytest.mark.integration
@@ -38,12 +38,12 @@ def build(name: str, step_id: str, **options: Any) -> WorkflowSpec:
     return flow.spec
 
 
-def worker(revision: str, **workflows: WorkflowSpec | None) -> Registrar:
+def worker(revision: str, **workflows: WorkflowSpec | None) -> FakeWorker:
     """Return a new worker, given the workflow of each module."""
-    return Registrar(uuid4().hex, "shop", revision, list(workflows), list(filter(None, workflows.values())))
+    return FakeWorker(uuid4().hex, "shop", revision, list(workflows), list(filter(None, workflows.values())))
 
 
-def load(revision: str, **options: Any) -> Registrar:
+def load(revision: str, **options: Any) -> FakeWorker:
     """Return a new worker with the workflow `report`, whose only step is named after the revision."""
     return worker(revision, reports=build("report", revision, **options))
 
@@ -93,7 +93,8 @@ async def test_only_a_new_release_or_a_rollback_changes_the_current_one(
     assert_problem(await roll_back(caller), 409, "release.no_previous")
     assert await apply(api, new.renew, new.stop, old.renew, old.stop) == ["new"]
     async with api.pool.acquire() as conn, conn.transaction():
-        assert await load("old").renew(conn) == Standing("shop@old", current="shop@new")
+        (standing,) = await load("old").renew(conn)
+    assert (standing.release, standing.current) == ("shop@old", "shop@new")
     assert (await roll_back(caller)).json()["release"] == "shop@old"
     assert await apply(api, new.renew, load("new").renew) == ["old"]
     audited = await api.pool.fetch("SELECT data FROM outbox WHERE data ->> 'action' ^@ 'release.'")
@@ -112,7 +113,7 @@ async def test_api_role_reads_a_release_only_in_a_workspace_that_it_serves(
     async with await open_pool(api.settings.database_api_url, size=1, min_size=0) as pool:
         for workspace_id, count in ((caller.workspace_id, 1), (uuid4(), 0)):
             async with workspace_transaction(pool, workspace_id) as conn:
-                assert len(await conn.fetch("SELECT workflows FROM releases")) == count
+                assert len(await conn.fetch("SELECT workflows FROM workspace_releases")) == count
 
 
 async def test_reverted_code_is_deployed_by_a_new_name_or_a_reload(api: ApiHarness, caller: Caller) -> None:
@@ -142,7 +143,7 @@ async def test_reloading_worker_is_missed_only_if_it_falls_silent(api: ApiHarnes
 async def test_other_workflows_under_a_used_name_replace_only_the_current_revision(
     api: ApiHarness, caller: Caller
 ) -> None:
-    def latest(step_id: str) -> Registrar:
+    def latest(step_id: str) -> FakeWorker:
         return replace(load(step_id), revision="latest")
 
     assert await apply(api, latest("a").renew, latest("b").renew, latest("a").renew) == ["b"]
@@ -166,7 +167,7 @@ async def test_workers_of_different_modules_share_a_release(api: ApiHarness, cal
 async def test_every_run_has_the_release_that_was_current(api: ApiHarness, caller: Caller, seed: int) -> None:
     """Only the new version has the workflow `extra`. Events wait until the action `drain`."""
 
-    def start_worker(revision: str) -> Registrar:
+    def start_worker(revision: str) -> FakeWorker:
         extra = build("extra", revision, on="emitted:extra") if revision == "new" else None
         workers.append(
             worker(revision, a=build("report", revision, on="emitted:due", cron="0 6 * * *"), b=extra)
@@ -174,7 +175,7 @@ async def test_every_run_has_the_release_that_was_current(api: ApiHarness, calle
         return workers[-1]
 
     random = Random(seed)
-    workers: list[Registrar] = []
+    workers: list[FakeWorker] = []
     current = "old"
     waiting: list[str] = []
     expected: list[tuple[str, str]] = []
@@ -247,7 +248,7 @@ async def test_release_without_a_worker_takes_runs_and_names_the_rollback(
     old, new = load("old"), worker("new", reports=flow.spec)
     command = "`runlane workflow rollback shop --to shop@old`"
     await apply(api, old.renew, new.renew, new.stop)
-    await api.pool.execute("UPDATE releases SET current_since = current_since - interval '1 hour'")
+    await api.pool.execute("UPDATE workspace_releases SET current_since = current_since - interval '1 hour'")
 
     started = await caller.http.post("/v1/runs", json={"definition": "report"})
 
@@ -282,7 +283,7 @@ async def test_old_worker_leaves_the_tasks_of_the_current_release(api: ApiHarnes
 
 
 @pytest.mark.checks_route_event("POST /v1/platform/releases/rollback")
-async def test_rollback_needs_an_administrator_of_all_that_it_changes(
+async def test_rollback_changes_one_workspace_unless_an_operator_asks_for_all(
     api: ApiHarness, caller: Caller
 ) -> None:
     await apply(api, load("old").renew, load("new").renew)
@@ -294,16 +295,19 @@ async def test_rollback_needs_an_administrator_of_all_that_it_changes(
         assert_problem(await roll_back(other), 404, "release.not_found")
         assert_problem(await roll_back(application), 403, "key.permission")
         assert_problem(await roll_back(caller, "older"), 404, "release.not_found")
-        await apply(api, load("shared", workspace="*").renew)
-        assert_problem(await roll_back(other), 403, "release.shared")
-        assert_problem(await roll_back(caller), 403, "release.shared")
+        await apply(api, load("a", workspace="*").renew, load("b", workspace="*").renew)
+        (await roll_back(other)).raise_for_status()
+        assert sorted(await apply(api)) == ["a", "b"]
+        await apply(api, load("c", workspace="*").renew)
 
     async with api.pool.acquire() as conn, conn.transaction():
         key = await create_key(conn, NewKey("ops", None, ["platform:admin"]), api.app.state.resources.pepper)
     async with api.client(key.plaintext) as operator:
-        await operator.post("/v1/platform/releases/rollback", json={"application": "shop"})
-    assert await apply(api) == ["new"]
-    assert await count_audited(api, "release.rollback") == 2
+        roll_back_all = partial(operator.post, "/v1/platform/releases/rollback")
+        assert_problem(await roll_back_all(json={"application": "shop"}), 409, "release.no_previous")
+        await roll_back_all(json={"application": "shop", "to": "a"})
+    assert await apply(api) == ["a", "a"]
+    assert await count_audited(api, "release.rollback") == 3
 
 
 @pytest.mark.ci
@@ -340,7 +344,7 @@ async def test_first_release_adopts_what_version_0_2_saved(
     options = {"cron": "0 6 * * *", "on": "emitted:due"}
     await apply(api, load("old", **options).renew, worker("old", mail=build("mail", "send")).renew)
     register = "UPDATE workflow_definitions SET registration = declaration - 'digest'"
-    await api.pool.execute("DELETE FROM releases")
+    await api.pool.execute("DELETE FROM workspace_releases")
     await api.pool.execute(f"{register}, declaration = NULL, release = NULL")
     await convert_old_rows(database)
     (schedule,) = await list_schedules(caller)

@@ -23,6 +23,8 @@ from tests.support.scanner.worker_host import (
 )
 from tests.support.waiting import WAIT_S, until
 
+SEND = "SELECT pg_notify($1 || '_' || secret, $2) FROM channel_secret"
+
 pytestmark = pytest.mark.integration
 
 
@@ -49,9 +51,7 @@ class TestStream:
     async def test_job_cancellation_reaches_the_worker(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host, open_stream(deployment, host) as messages:
             message = {"kind": "cancel_jobs", "worker": host.joined.worker_id, "jobs": [["j", 3], ["k", 1]]}
-            await deployment.pool.execute(
-                "SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, orjson.dumps(message).decode()
-            )
+            await deployment.pool.execute(SEND, names.CONTROL_CHANNEL, orjson.dumps(message).decode())
             async with asyncio.timeout(WAIT_S):
                 assert await messages.get() == {"cancel_jobs": [["j", 3], ["k", 1]]}
 
@@ -64,11 +64,9 @@ class TestStream:
                 '{"kind": "drain", "worker": "no id"}',
                 '{"kind": "cancel_run", "run": "x"}',
             ):
-                await deployment.pool.execute("SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, message)
+                await deployment.pool.execute(SEND, names.CONTROL_CHANNEL, message)
             drain = {"kind": "drain", "worker": host.joined.worker_id}
-            await deployment.pool.execute(
-                "SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, orjson.dumps(drain).decode()
-            )
+            await deployment.pool.execute(SEND, names.CONTROL_CHANNEL, orjson.dumps(drain).decode())
             assert await next_message(messages, "drain") is True
 
     async def test_broken_stream_takes_worker_offline_after_grace_period(

@@ -44,7 +44,7 @@ async def test_check_needs_only_a_key_that_reads_and_fails_for_stranded_runs(
     assert "1 open runs" in passed.out
     assert run_id in failed.out
     assert "order.ship does not exist" in failed.out
-    assert await shop.pool.fetchval("SELECT array_agg(name) FROM releases") == ["shop@1"]
+    assert await shop.pool.fetchval("SELECT array_agg(DISTINCT name) FROM workspace_releases") == ["shop@1"]
 
 
 async def test_check_sees_only_its_workspace_and_refuses_a_broken_description(shop: Shop) -> None:

@@ -9,12 +9,12 @@ import pytest_asyncio
 
 from runlane.maintenance import invariants
 from runlane.registry.automation import timeouts
-from runlane.registry.releases.registrations import Registrar
 from runlane.registry.runs import cancel, children
 from runlane.work.model import ClaimedItem
 from runlane_sdk._engine.run_state import StopRequest
 from runlane_sdk._transport.protocol import WorkflowSpec
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
+from tests.support.registry.fake_workers import FakeWorker
 from tests.support.registry.manual_runs import Flow, expire_runs
 from tests.support.registry.task_steps import echo
 
@@ -511,7 +511,7 @@ async def test_rerun_of_a_parent_passes_no_approval_that_a_release_has_added_to_
         jobs = {"kid": kid, "outer": {"first": echo(), "kid": call("first")}}
         specs = [WorkflowSpec(definition={"name": name, "jobs": steps}) for name, steps in jobs.items()]
         async with api.pool.acquire() as conn, conn.transaction():
-            await Registrar(revision, "shop", revision, ["shop"], specs).renew(conn)
+            await FakeWorker(revision, "shop", revision, ["shop"], specs).renew(conn)
 
     await deploy("old", {"work": echo()})
     await flow.start_saved("outer")

@@ -89,7 +89,7 @@ async def test_quick_step_makes_few_database_round_trips(settings: Settings, run
         count_round_trips(settings.database_system_url) as (url, counts),
         run_processes(settings.model_copy(update={"database_system_url": url})),
     ):
-        await until(lambda: runs.api.pool.fetchval("SELECT count(*) > 0 FROM release_workers"))
+        await until(lambda: runs.api.pool.fetchval("SELECT count(*) > 0 FROM worker_releases"))
         short = await count_run(runs, counts, "short")
         long = await count_run(runs, counts, "long")
         for rounds in range(2, MAX_ROUNDS + 1):

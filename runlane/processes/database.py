@@ -1,0 +1,63 @@
+"""How a long-running process connects to PostgreSQL, and reports that connection in its readiness check."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager
+from datetime import timedelta
+from functools import partial
+from typing import Final, TypeVar
+
+import asyncpg
+import structlog
+
+from runlane.core.backoff import Backoff
+from runlane.db.connection import Pool, open_pool
+from runlane.maintenance.db_health import is_writable
+from runlane.settings import Settings
+from runlane.telemetry import health
+
+log = structlog.get_logger(__name__)
+ConnectedT = TypeVar("ConnectedT")
+
+MIN_RETRY_DELAY: Final = timedelta(milliseconds=100)
+MAX_RETRY_DELAY: Final = timedelta(seconds=2)
+
+
+async def connect_database(settings: Settings, name: str, planner: Mapping[str, str] | None = None) -> Pool:
+    """Open a connection pool for the process's database role, retrying until it succeeds.
+
+    `planner` holds PostgreSQL query planner settings to apply to each connection. If it is given, the pool
+    connects to PostgreSQL directly, because a pooler such as PgBouncer would lose session settings.
+    """
+    url = settings.session_database_url if planner else settings.process_database_url
+    connect = partial(
+        open_pool, url, size=settings.database_pool_size, name=name, min_size=1, planner=planner
+    )
+    return await retry_forever("postgresql", connect, (OSError, RuntimeError, asyncpg.PostgresError))
+
+
+async def retry_forever(
+    server: str, connect: Callable[[], Awaitable[ConnectedT]], errors: tuple[type[Exception], ...]
+) -> ConnectedT:
+    backoff = Backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
+    while True:
+        try:
+            return await connect()
+        except errors as error:
+            pause_s = backoff.next().total_seconds()
+            log.warning(
+                "server_unavailable", server=server, error=str(error)[:200], retry_s=round(pause_s, 2)
+            )
+            await asyncio.sleep(pause_s)
+
+
+def monitor_database(pool: Pool) -> AbstractContextManager[None]:
+    """Make this process's readiness check require that `pool` can write, until the `with` block ends."""
+
+    async def check() -> list[str]:
+        if pool.get_size() == pool.get_max_size() and not pool.get_idle_size():
+            return []  # Busy. The watchdog closes connections that are dead.
+        async with pool.acquire() as conn:
+            return [] if await is_writable(conn) else ["postgresql.read_only"]
+
+    return health.register_check("postgresql", check)
