@@ -14,10 +14,15 @@ from pathlib import Path
 from typing import Final
 
 import structlog
+from sqlalchemy import select
 
-from runlane.db import parking
-from runlane.db.connection import Pool
+from runlane.db import parking, query
+from runlane.db.connection import Connection, Pool
+from runlane.db.tables import work_items
+from runlane.work.claims import claim_items
 from runlane.work.leases import expire_leases
+from runlane.work.model import WorkClaimRequest
+from runlane_sdk.kinds import ClaimLane
 
 log = structlog.get_logger(__name__)
 
@@ -66,7 +71,7 @@ def _create_locked(folder: Path, worker: str) -> int:
 
 
 async def recover_dead_workers(pool: Pool, folder: Path) -> None:
-    """Find the queue workers on this host that have died, and expire the leases on their work items.
+    """Find the queue workers on this host that have died, and requeue their work items.
 
     A live worker keeps its file in `folder` locked. An unlocked file therefore belongs to a dead worker. This
     function deletes the file after expiring that worker's leases.
@@ -78,8 +83,18 @@ async def recover_dead_workers(pool: Pool, folder: Path) -> None:
         if outcome.is_parked:
             continue
         if items:
+            async with pool.acquire() as conn, parking.isolate(conn, _LOOP, worker):
+                await _requeue(conn, worker)
             log.warning("dead_worker_recovered", worker=worker, items=items)
         path.unlink(missing_ok=True)
+
+
+async def _requeue(conn: Connection, worker: str) -> None:
+    """Recover a dead worker's expired items now, even while `OutageWatch` holds back all other recovery."""
+    held = select(work_items.c.id).filter_by(worker=worker).where(work_items.c.lease_expires_at.is_not(None))
+    item_ids = await query.fetch_values(conn, held)
+    # A claim without capacity only recovers.
+    await claim_items(conn, WorkClaimRequest(worker, {ClaimLane.GENERAL: 0}, {}, only=item_ids))
 
 
 async def watch_for_dead_workers(pool: Pool, folder: Path) -> None:

@@ -19,10 +19,11 @@ class OutageWatch:
     """Keeps a worker from taking over the others' items just because it was the first to reconnect.
 
     After a long outage all leases have expired, although their workers are alive and about to renew them.
+    A worker that `is_new` cannot know whether such an outage has just ended, and assumes so.
     """
 
-    def __init__(self) -> None:
-        self._failing_since = math.inf
+    def __init__(self, *, is_new: bool = True) -> None:
+        self._failing_since = -math.inf if is_new else math.inf
         self._quiet_until = -math.inf
 
     @contextmanager

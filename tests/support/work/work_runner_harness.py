@@ -133,6 +133,7 @@ class RunnerHarness:
         program = replace(
             self.program, kinds=tuple(spec.model_copy(update={"lease": self.lease}) for spec in specs)
         )
+        changes.setdefault("waits_before_recovery", False)
         config = ExecutorConfig(worker, [program], WorkerSlots(total, extraction), **changes)
         async with WorkExecutor.open(self.pool, config) as executor:
             yield executor
