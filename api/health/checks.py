@@ -285,7 +285,10 @@ def _is_usable(worker: Record) -> bool:
 
 
 def _find_worker_faults(snapshot: Snapshot) -> Iterator[_WorkerFault]:
-    """Yield refused workers, pools without a usable one, and runs that wait. Having no worker is no fault."""
+    """Yield refused workers, pools without a usable one, runs that wait, and workers that fell silent.
+
+    Having no worker is no fault.
+    """
     for worker in snapshot.workers:
         if worker["refusal"] and worker["status"] == WorkerStatus.DRAINING:
             reason = Refusal(worker["refusal"]).describe(worker["version"])
@@ -304,6 +307,15 @@ def _find_worker_faults(snapshot: Snapshot) -> Iterator[_WorkerFault]:
     for run in snapshot.runs_without_worker:
         remedy = "Start `runlane worker scan`, undrain one, or cancel the run."
         yield _WorkerFault(run, f"A run waits: {run['blocked_reason']}.", remedy)
+    for worker in snapshot.workers:
+        if lost_at := worker["lost_at"]:
+            yield _WorkerFault(
+                worker,
+                f"{worker['name']} ({worker['id']}) fell silent at "
+                f"{lost_at.astimezone(UTC):%Y-%m-%d %H:%M} UTC without stopping.",
+                "Restart it, or repair its link to the API. If it is gone for good, delete it on the Workers "
+                "page, or with `runlane api DELETE workers/ID` (`platform/workers/ID` for a shared worker).",
+            )
 
 
 async def _check_workspaces(site: Installation) -> str:

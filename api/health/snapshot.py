@@ -22,7 +22,7 @@ from runlane.db.tables import members, permission_groups
 from runlane.knowledge.feeds.service import FeedRow, list_feeds
 from runlane.maintenance import migrate, workflow_health
 from runlane.maintenance.db_health import probe_disk
-from runlane.maintenance.heartbeats import LostHost, list_lost_hosts
+from runlane.maintenance.heartbeats import LOST_AFTER, LostHost, list_lost_hosts
 from runlane.maintenance.recovery import omit_open_runs
 from runlane.registry.automation.schedules import ScheduleRow, list_all_schedules
 from runlane.registry.lifecycle.blocked_reasons import BlockCode, has_reason_sql
@@ -89,10 +89,20 @@ WHERE NOT l.granted AND l.waitstart < statement_timestamp() - $1::interval
   AND blocker.usename IS NOT NULL AND NOT blocker.application_name ^@ 'runlane'
 """
 
+LOST_WORKER_NOTICE: Final = timedelta(days=7)
+"""How long a scan worker that fell silent is named. Replaced hosts thus need no clean-up."""
+
 # A person who drains a worker expects it to take no jobs. That is a fault only once a run waits for it.
+# A host that enrolls again under its name has replaced the worker that fell silent.
 _WORKERS: Final = """
-SELECT w.name, w.status, w.refusal, w.version, w.not_polling, w.workspace_id, w.network_id, s.allow_shared,
-  'worker/' || w.id AS subject, s.name AS workspace
+SELECT w.id, w.name, w.status, w.refusal, w.version, w.not_polling, w.workspace_id, w.network_id,
+  s.allow_shared, 'worker/' || w.id AS subject, s.name AS workspace,
+  CASE WHEN w.status = 'offline' AND w.left_at IS NULL
+    AND statement_timestamp() - w.heartbeat_at BETWEEN $1 AND $2 AND NOT EXISTS (
+      SELECT FROM workers later
+      WHERE later.name = w.name AND later.joined_at > w.heartbeat_at
+        AND (later.workspace_id, later.network_id) IS NOT DISTINCT FROM (w.workspace_id, w.network_id))
+  THEN w.heartbeat_at END AS lost_at
 FROM workers w LEFT JOIN workspaces s ON s.id = w.workspace_id
 WHERE w.deleted_at IS NULL AND s.deleted_at IS NULL AND w.drained_at IS NULL ORDER BY w.joined_at DESC
 """
@@ -167,7 +177,7 @@ async def load_snapshot(conn: Connection) -> Snapshot:
         runs_without_worker=await conn.fetch(_RUNS_WITHOUT_WORKER),
         tasks_without_workspace=await conn.fetch(_TASKS_WITHOUT_WORKSPACE),
         blockers=await conn.fetch(_BLOCKERS, MAX_LOCK_WAIT),
-        workers=await conn.fetch(_WORKERS),
+        workers=await conn.fetch(_WORKERS, LOST_AFTER, LOST_WORKER_NOTICE),
         bus=await get_bus_status(conn),
         parked=[each for each in parked if each.loop != workflow_health.LOOP.name],
         lost_hosts=await list_lost_hosts(conn),

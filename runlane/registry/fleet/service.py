@@ -183,9 +183,11 @@ _FIND_WORKER: Final = SELECT_WITH_DIGESTS.where(workers.c.id == bindparam("worke
 
 _FIND_DISPATCH = "SELECT id, workspace_id, task_queue FROM dispatches WHERE id = $1"
 
+# A worker that says it is shutting down has left on purpose, even if it is killed before it has drained.
 _RECORD_HEARTBEAT = """
 UPDATE workers
 SET heartbeat_at = clock_timestamp(), tools = coalesce($4, tools),
+    left_at = coalesce(left_at, CASE WHEN $3 THEN clock_timestamp() END),
     status = CASE WHEN $3 AND status = 'online' THEN 'draining' ELSE status END
 WHERE id = $1 AND incarnation = $2 AND status <> 'revoked'
 """
