@@ -82,6 +82,8 @@ jobs = table(
     nullable("cause", sa.Text),
     created_at(),
     required("is_outcome_unknown", sa.Boolean, default="false"),  # Its task may have had its effect.
+    # This job of an undo began before a late success of the task that it reverses.
+    required("is_premature", sa.Boolean, default="false"),
     nullable("copied_from", sa.Uuid),  # The earlier run whose job's outcome it keeps.
     nullable("work_item_id", sa.Uuid),  # The work item that runs the job of a task step.
     nullable("result", JSONB),  # The return value of a task, or the decision on an approval.

@@ -21,6 +21,8 @@ ITEM_VERSION = "2 * attempt - (lease_expires_at IS NOT NULL)::int + failures + (
 # The planner expects an equality to match few rows. For `>` it would expect a third, and read the table.
 IS_UNSEEN = f"label LIKE 'run/%' AND sign({ITEM_VERSION} - seen_version) = 1"
 
+IS_UNSEEN_LATE_SUCCESS = "succeeded_late_at IS NOT NULL AND late_success_seen_at IS NULL"
+
 # The scheduling state of a work item. The row remains after the item is archived.
 work_items = table(
     "work_items",
@@ -132,7 +134,9 @@ work_attempts = table(
     nullable("snoozed_until", Timestamp),  # Set for a snooze, whose stored outcome is `released`.
     nullable("release", sa.Text),  # That of the worker.
     nullable("succeeded_late_at", Timestamp),  # When it reported a success that no longer counted.
+    nullable("late_success_seen_at", Timestamp),  # See `runlane.registry.runs.late_successes`.
     sa.PrimaryKeyConstraint("workspace_id", "item_id", "attempt"),
+    index("work_attempts_late", "succeeded_late_at", where=IS_UNSEEN_LATE_SUCCESS),
     tenant_fk("item_id", "work_items", ondelete="CASCADE"),
 )
 

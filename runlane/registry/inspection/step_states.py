@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The queries behind `lifecycle.status_text`. Any number of runs takes at most four."""
+"""The queries behind `lifecycle.status_text`. Any number of runs takes at most five."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -12,7 +12,7 @@ from sqlalchemy import select
 from runlane.core.hosts import format_endpoint
 from runlane.db import query
 from runlane.db.connection import Connection, Record
-from runlane.db.lookups import lookup_sql
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import work_items
 from runlane.registry.inspection.outcome import REASON_DESCRIPTIONS, summarize_error
 from runlane.registry.jobs.elements import element_sql, name_element
@@ -44,6 +44,12 @@ _READS_JOBS: Final = f"""NOT {_IS_SCAN} AND s.status <> '{StepStatus.WAITING}' A
   $has_all_jobs OR s.jobs_failed > 0 OR s.condition = '{Condition.UNDO}' AND s.jobs_total > 0
   OR s.status NOT IN ('{StepStatus.COMPLETED}', '{StepStatus.SKIPPED}'))"""
 
+_OF_ITEM: Final = "(workspace_id, item_id) = (j.workspace_id, j.work_item_id)"
+_HAS_SUCCEEDED_LATE: Final = f"""(
+  EXISTS (SELECT FROM work_attempts WHERE {_OF_ITEM} AND succeeded_late_at IS NOT NULL {AS_LOOKUP})
+  OR EXISTS (SELECT FROM work_item_archive
+             WHERE {_OF_ITEM} AND attempts @? '$[*].succeeded_late_at ? (@ != null)' {AS_LOOKUP}))"""
+
 # A scan step can have a million ended jobs, which are not counted.
 _STEPS: Final = f"""
 SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.settlement, s.warning,
@@ -56,6 +62,11 @@ SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.sett
   ARRAY(SELECT needs FROM run_needs n WHERE (n.run_id, n.step_id) = (s.run_id, s.step_id)) AS needs,
   s.status = '{StepStatus.RUNNING}'
     AND {is_paused_sql("s.workspace_id", "s.run_id", "t.toolset")} AS is_paused,
+  h.earlier_runs, {_READS_JOBS} AND EXISTS (
+    SELECT FROM jobs j WHERE {_IN_STEP} AND CASE WHEN j.is_outcome_unknown THEN {_HAS_SUCCEEDED_LATE} END
+      AND {_IS_CURRENT} {AS_LOOKUP}) AS has_late_success,
+  s.condition = '{Condition.UNDO}' AND EXISTS (
+    SELECT FROM jobs j WHERE {_IN_STEP} AND j.is_premature AND {_IS_CURRENT} {AS_LOOKUP}) AS is_premature,
   c.counts, CASE WHEN c.due_at > statement_timestamp() THEN c.due_at END AS due_at,
   CASE WHEN {_READS_JOBS} THEN (
     SELECT j.id FROM jobs j WHERE {_IN_STEP} AND {_IS_CURRENT} ORDER BY {BY_ATTENTION} LIMIT 1)
@@ -76,7 +87,6 @@ ORDER BY s.closed_at, s.position
 
 _WAITING: Final = (WorkStatus.PENDING, WorkStatus.RUNNABLE)
 _IS_LIVE_ITEM: Final = f"j.{LIVE_JOB} AND (workspace_id, id) = (j.workspace_id, j.work_item_id)"
-_OF_ITEM: Final = "(workspace_id, item_id) = (j.workspace_id, j.work_item_id)"
 
 JOB_HOST: Final = "coalesce(j.spec -> 'undone', j.spec) ->> 'host'"
 """The host of the job `j`, or of the job that it undoes."""
@@ -115,6 +125,19 @@ LEFT JOIN {lookup_sql("work_item_details", "(workspace_id, item_id) = (w.workspa
 WHERE j.workspace_id = $workspace_id
 """
 
+# Few runs owe an undo, while a parent can have thousands of children. Index: job_histories_owing.
+_OWING_DESCENDANTS: Final = f"""
+WITH RECURSIVE line AS (
+  SELECT id AS owing_id, parent_id FROM job_histories
+  WHERE workspace_id = $1 AND cardinality(owed_undos) > 0 AND parent_id IS NOT NULL
+    AND NOT owed_undos <@ held_undos
+  UNION ALL
+  SELECT line.owing_id, h.parent_id FROM line, {lookup_sql("job_histories", "id = line.parent_id")} h
+  WHERE h.parent_id IS NOT NULL)
+SELECT DISTINCT ON (parent_id) parent_id, owing_id FROM line WHERE parent_id = ANY ($2::uuid[])
+ORDER BY parent_id, owing_id
+"""
+
 _STEPLESS: Final = """
 SELECT id, status, failure, thinned_at IS NOT NULL FROM job_histories
 WHERE workspace_id = $1 AND id = ANY ($2)
@@ -135,6 +158,7 @@ async def load_run_states(
     steps = defaultdict(list)
     for row in rows:
         steps[row["run_id"]].append(_build_step(row, jobs.get(row["job_id"])))
+    owing = await _find_owing_descendants(conn, workspace_id, rows)
     states = {
         run_id: RunState(
             RunStatus(row["run_status"]),
@@ -148,6 +172,7 @@ async def load_run_states(
             has_next=row["next_id"] is not None,
             is_chain_cancelled=row["is_chain_cancelled"],
             blocked_reasons=load_reasons(row["blocked_reasons"]),
+            owing_child_id=owing.get(run_id),
         )
         for run_id, row in {row["run_id"]: row for row in rows}.items()
     }
@@ -155,6 +180,22 @@ async def load_run_states(
         for run_id, status, failure, is_thin in await conn.fetch(_STEPLESS, workspace_id, stepless):
             states[run_id] = RunState(RunStatus(status), (), failure=failure, is_thin=is_thin)
     return states
+
+
+async def _find_owing_descendants(
+    conn: Connection, workspace_id: UUID, rows: Sequence[Record]
+) -> dict[UUID, UUID]:
+    """Return, by run, a descendant that owes an undo. Those of the runs that it repeats count too."""
+    repeated = {
+        row["run_id"]: [*row["earlier_runs"], row["run_id"]]
+        for row in rows
+        if row["tool_id"] == WorkflowTool.CHILD
+    }
+    if not repeated:
+        return {}
+    parent_ids = [each for run_ids in repeated.values() for each in run_ids]
+    owing = {row[0]: row[1] for row in await conn.fetch(_OWING_DESCENDANTS, workspace_id, parent_ids)}
+    return {run_id: owing[each] for run_id, run_ids in repeated.items() for each in run_ids if each in owing}
 
 
 def _build_step(row: Record, job: JobState | None) -> StepState:
@@ -182,6 +223,8 @@ def _build_step(row: Record, job: JobState | None) -> StepState:
         is_paused=row["is_paused"] or any(each.code is BlockCode.PAUSED for each in reasons),
         is_cancelling=row["is_cancelling"],
         is_partial=row["is_partial"],
+        is_premature=row["is_premature"],
+        has_late_success=row["has_late_success"],
         has_value=row["has_value"],
         total=total,
         counts=counts,

@@ -118,6 +118,10 @@ class StepState:
     is_paused: bool = False
     is_cancelling: bool = False
     is_partial: bool = False
+    is_premature: bool = False
+    """Whether it is an undo that began before a late success of its step."""
+    has_late_success: bool = False
+    """Whether a task that was given up has reported a success."""
     has_value: bool = False
     """Whether a `receive` step has been sent its value."""
     total: int = 0
@@ -131,6 +135,11 @@ class StepState:
     @property
     def undoes(self) -> str | None:
         return self.needs[0] if self.condition is Condition.UNDO else None
+
+    @property
+    def is_too_early(self) -> bool:
+        """Whether it is a premature undo that has completed, and that nobody has settled."""
+        return self.is_premature and self.status is StepStatus.COMPLETED and not self.settlement
 
     @property
     def had_nothing_to_undo(self) -> bool:
@@ -160,6 +169,8 @@ class RunState:
     """Whether it has started the next run of its chain."""
     is_chain_cancelled: bool = False
     blocked_reasons: Sequence[BlockedReason] = ()
+    owing_child_id: UUID | None = None
+    """A descendant that owes an undo which no pivot has held back."""
 
     def find_undo(self, step_id: str) -> StepState | None:
         return next((step for step in self.steps if step.undoes == step_id), None)
@@ -167,6 +178,13 @@ class RunState:
 
 def describe_run(run: RunState) -> tuple[str | None, str]:
     """Return the step that needs attention most, and the run's sentence, which has that step's."""
+    step_id, text = _describe_own_steps(run)
+    if run.owing_child_id and (debt := f"Child workflow {run.owing_child_id} has a pending") not in text:
+        text += f" {debt} compensation."
+    return step_id, text
+
+
+def _describe_own_steps(run: RunState) -> tuple[str | None, str]:
     notable = [step for step in run.steps if _is_notable(step)]
     if run.status is RunStatus.ACCEPTED:
         first = next((step.step_id for step in notable), None)
@@ -198,6 +216,7 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
         s.undoes: s
         for s in run.steps
         if s.undoes and not s.is_partial and (s.status is StepStatus.COMPLETED or s.settlement)
+        if not s.is_too_early
     }
     undos.pop(step_id, None)
     if undone := [name for name, undo in undos.items() if not undo.had_nothing_to_undo]:
@@ -225,6 +244,8 @@ def _describe_hold(reason: BlockedReason) -> str:
 
 
 def _is_notable(step: StepState) -> bool:
+    if step.is_too_early or step.has_late_success:
+        return True
     return step.status in (StepStatus.RUNNING, *UNSUCCESSFUL) or bool(step.counts.get(JobStatus.FAILED))
 
 
@@ -239,6 +260,8 @@ def describe_step(step: StepState, run: RunState) -> StatusLine:
     line = _describe_ended_step(step, run)
     if step.is_copied:
         line = line.add("This outcome is copied from an earlier run.")
+    if step.has_late_success:
+        line = line.add("An attempt succeeded after it was given up, and its result was discarded.")
     if step.step_id in run.unknown_pivots:
         text = (
             f"{line.text} This irreversible step (pivot) may have taken effect. Check whether it did and "
@@ -251,6 +274,8 @@ def describe_step(step: StepState, run: RunState) -> StatusLine:
             f"still want to compensate {step.undoes}."
         )
         return StatusLine(DisplayStatus.UNDO_HELD, text)
+    if step.is_too_early:
+        return _describe_premature_undo(step, run)
     if step.step_id in run.owed_undos and step.status in UNSUCCESSFUL:
         return StatusLine(
             DisplayStatus.UNDO_OWED,
@@ -263,6 +288,16 @@ def describe_step(step: StepState, run: RunState) -> StatusLine:
     return _add_undo(line, undo, run)
 
 
+def _describe_premature_undo(undo: StepState, run: RunState) -> StatusLine:
+    text = f"This compensation began before a task of step {undo.undoes} succeeded late."
+    if run.has_successor and undo.step_id not in run.owed_undos:
+        return StatusLine(DisplayStatus(undo.status.value), f"{text} A rerun has taken it over.")
+    when = "Once the run has ended, rerun" if run.status is RunStatus.RUNNING else "Rerun"
+    return StatusLine(
+        DisplayStatus.UNDO_OWED, f"{text} The effect may stand. {when} this step, or settle it manually."
+    )
+
+
 def _describe_skipped_undo(undo: StepState) -> str:
     return _explain(f"Nothing to compensate for {undo.undoes}", undo.job.error if undo.job else None)
 
@@ -270,6 +305,8 @@ def _describe_skipped_undo(undo: StepState) -> str:
 def _add_undo(line: StatusLine, undo: StepState, run: RunState) -> StatusLine:
     if undo.step_id in run.held_undos:
         return line
+    if undo.is_too_early:
+        return line.add(f"The compensation {undo.step_id} came too early.")
     if undo.is_partial and undo.status is StepStatus.COMPLETED and not undo.had_nothing_to_undo:
         leftovers = (
             "unused signal was"

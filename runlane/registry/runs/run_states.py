@@ -65,6 +65,7 @@ SELECT h.id AS run_id, h.workspace_id, h.kind, h.status AS run_status, h.parent_
   h.failure IS NOT NULL AS has_timed_out, (h.cancel_request -> 'is_timeout')::boolean AS is_pending_timeout,
   {is_paused_sql("h.workspace_id", "h.id", f"'{WORKFLOW_TOOLSET}'")} AS is_paused,
   CASE WHEN h.chain_id IS NOT NULL THEN {_CHAIN} END AS chain, h.earlier_runs,
+  CASE WHEN h.successor_id IS NOT NULL THEN h.owed_undos || h.unknown_pivots END AS retained_steps,
   EXISTS (
     SELECT FROM run_steps WHERE run_id = h.id AND condition = '{Condition.UNDO}' {AS_LOOKUP}) AS has_undos
 FROM job_histories h WHERE h.id = k.run_id {AS_LOOKUP}"""
@@ -104,6 +105,8 @@ SELECT s.step_id, s.tool_id, s.status, s.tolerance, s.jobs_total, s.condition, s
     ELSE h.has_undos AND (s.closed_at IS NOT NULL OR s.is_over)
       AND {_has_job_sql(is_outcome_unknown_sql("j"))}
   END AS has_unknown_outcome,
+  s.condition = '{Condition.UNDO}' AND (s.closed_at IS NOT NULL OR s.is_over)
+    AND {_has_job_sql("is_premature")} AS is_premature,
   s.tolerance IS NOT NULL AND (s.status = '{StepStatus.COMPLETED}' OR s.is_over)
     AND {_has_job_sql(f"status IN ({FAILED}, '{JobStatus.CANCELLED}')")} AS has_failed_jobs,
   s.warning, s.is_watched, s.is_over, c.*
@@ -183,5 +186,6 @@ def _build_run(rows: Sequence[Record]) -> StoredRun:
         pending_stop=pending_stop,
         has_timed_out=run["has_timed_out"],
         chain=ChainState(**run["chain"]) if run["chain"] else None,
+        retained_steps=run["retained_steps"],
     )
     return StoredRun(state, run, step_rows)

@@ -24,9 +24,9 @@ from runlane.registry.runs.choices import add_supplier
 from runlane.registry.runs.lookups import is_step, lock_run, lock_step, read_job
 from runlane.registry.runs.received_values import encode_value
 from runlane.registry.runs.rerun import CopyOptions, copy_jobs
-from runlane.registry.runs.run_states import load_steps
+from runlane.registry.runs.run_states import load_state
 from runlane_sdk._engine.reruns import check_settlement, require_settleable, select_element
-from runlane_sdk._engine.step_graph import LooseEnds, find_loose_ends
+from runlane_sdk._engine.step_graph import LooseEnds
 
 # By element, the jobs of all runs that have tried it, newest first.
 _UNKNOWN_JOBS: Final = f"""
@@ -70,9 +70,12 @@ async def settle_step(
     """
     run = await lock_run(conn, ref.workspace_id, ref.run_id)
     await lock_step(conn, run, ref.step_id)
+    # A late success can leave a step to a person after the run has been rerun.
+    is_retained = ref.step_id in (*run.owed_undos, *run.unknown_pivots)
+    successor_id = None if is_retained else run.successor_id
     with raising_refused():
-        require_settleable(run.id, ref.step_id, run.successor_id, has_ended=run.status in RUNS.terminal)
-        loose = find_loose_ends(await load_steps(conn, run.id))
+        require_settleable(run.id, ref.step_id, successor_id, has_ended=run.status in RUNS.terminal)
+        loose = (await load_state(conn, run.id)).loose_ends
         check_settlement(ref.step_id, loose, has_outcome=outcome is not None)
     author = audit.name
     finding = None
@@ -85,7 +88,7 @@ async def settle_step(
     await query.execute(
         conn, update(run_steps).where(is_step(run.id, ref.step_id)).values(settlement=settlement)
     )
-    left = find_loose_ends(await load_steps(conn, run.id))
+    left = (await load_state(conn, run.id)).loose_ends
     await query.execute(conn, update(job_histories).filter_by(id=run.id).values(asdict(left)))
     entry = AuditEntry(
         AuditAction.STEP_SETTLE, ref.workspace_id, ref.subject, None, run.id, ref.step_id, value=finding

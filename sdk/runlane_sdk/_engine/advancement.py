@@ -29,7 +29,6 @@ from runlane_sdk._engine.step_graph import (
     Step,
     StepStatus,
     decide_step_end,
-    find_loose_ends,
 )
 
 
@@ -143,7 +142,7 @@ def _end_run(run: RunState) -> RunEnd | None:
     if run.has_batches or run.lacks_exposures or not (verb := decide_run_end(run)):
         return None
     next_run = _decide_next_run(run.chain) if run.chain and verb is RunVerb.COMPLETE else None
-    return RunEnd(verb, find_loose_ends(run.steps), next_run)
+    return RunEnd(verb, run.loose_ends, next_run)
 
 
 def _decide_next_run(chain: ChainState) -> NextRun | None:

@@ -6,7 +6,7 @@ Source: `docs/concepts/workflows.md`, "Rerunning".
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 from uuid import UUID
 
@@ -57,6 +57,10 @@ class EndedRun:
     """If it has started the next run of its chain, the last run of that chain."""
     unsettled_child_id: UUID | None = None
     """A descendant that is open, or that owes an undo which no pivot has held back."""
+    successor_id: UUID | None = None
+    """Set if it has been rerun before. It can then run only its `retained_undos`."""
+    retained_undos: Collection[str] = ()
+    """The undos that a late success has made it owe since then."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +93,7 @@ class Rerun:
     owed_undos: Sequence[str]
     """The debts that it takes over, and lists until it has ended."""
     leaves_chain: bool
-    """Whether its chain has gone on, so that it neither continues the chain nor ends its parent's job."""
+    """Whether its chain or an earlier rerun has gone on. It then continues no chain, and ends no job."""
 
 
 def require_rerunnable(run_id: UUID, successor_id: UUID | None, *, has_ended: bool) -> None:
@@ -106,18 +110,24 @@ def decide_rerun(run: EndedRun, request: RerunRequest) -> Rerun:
     """Decide what a rerun repeats and keeps. Owed undos can be run whatever the run is linked to.
 
     Raises:
-        ApiError: Those of `plan_rerun`; `run.has_next`; `run.is_child`; `run.not_undone`.
+        ApiError: Those of `plan_rerun`; `run.has_next`; `run.is_child`; `run.not_undone`;
+            `run.has_successor`.
     """
-    plan = plan_rerun(run.steps, request.from_step, failed=request.failed, pivots=request.pivots)
+    steps = run.steps
+    if run.successor_id:  # The successor has taken over all other debts.
+        taken_over = set(find_loose_ends(steps).owed_undos).difference(run.retained_undos)
+        steps = [replace(step, is_settled=True) if step.step_id in taken_over else step for step in steps]
+    plan = plan_rerun(steps, request.from_step, failed=request.failed, pivots=request.pivots)
     if not plan.only_undoes:
+        require_rerunnable(run.id, run.successor_id, has_ended=True)
         _check_links(run, request)
     undone = list_undone(run.steps)
     return Rerun(
         plan,
         [_inherit(step, run.executions.get(step.step_id), plan, undone) for step in run.steps],
         keeps_validation=request.failed or any(step.step_id not in plan.repeated for step in run.steps),
-        owed_undos=find_loose_ends(run.steps).owed_undos if plan.only_undoes else [],
-        leaves_chain=run.latest_id is not None,
+        owed_undos=find_loose_ends(steps).owed_undos if plan.only_undoes else [],
+        leaves_chain=bool(run.latest_id or run.successor_id),
     )
 
 

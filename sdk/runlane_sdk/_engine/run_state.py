@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from runlane_sdk._engine.step_graph import (
+    LooseEnds,
     RunVerb,
     Step,
     StepCounts,
@@ -85,6 +86,13 @@ class RunState:
     """The open child runs of each step. Loaded for a request to stop, whether it is new or pending."""
     lacks_exposures: bool = False
     """Whether hosts that it has scanned still wait to be matched. Loaded if `reads_exposures` says so."""
+    retained_steps: Sequence[str] | None = None
+    """If a rerun has taken over its loose ends, the steps that a late success has since left to a person."""
+
+    @property
+    def loose_ends(self) -> LooseEnds:
+        loose = find_loose_ends(self.steps)
+        return loose if self.retained_steps is None else loose.limit_to(self.retained_steps)
 
     def get_step(self, step_id: str) -> Step:
         return next(step for step in self.steps if step.step_id == step_id)

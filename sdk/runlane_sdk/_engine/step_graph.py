@@ -6,7 +6,7 @@ Source: `docs/concepts/workflows.md`.
 """
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import lru_cache
@@ -105,6 +105,8 @@ class Step:
     """Whether it is an undo that may run for a job whose outcome is unknown."""
     is_settled: bool = False
     """Whether a person has settled this owed undo, or has recorded the unknown outcome of this pivot."""
+    is_premature: bool = False
+    """Whether it is an undo with a job that began before a late success of the task that it reverses."""
     is_resumed: bool = False
     """Whether it keeps the finished jobs of an earlier run. An undo does so when a person runs it."""
     is_pivot: bool = False
@@ -308,18 +310,21 @@ class LooseEnds:
     """What an ended run leaves to a person, as lists of step ids."""
 
     owed_undos: list[str]
-    """The undos that failed or were cancelled, although their steps may have had an effect."""
+    """The undos that failed, were cancelled or came too early, although their steps may have an effect."""
     held_undos: list[str]
     """The owed undos that a pivot has held back. A rerun that completes the run cancels these debts."""
     unknown_pivots: list[str]
     """The pivots that may or may not have taken effect. Within a tolerance, the run still completes."""
 
+    def limit_to(self, step_ids: Collection[str]) -> "LooseEnds":
+        lists = (self.owed_undos, self.held_undos, self.unknown_pivots)
+        return LooseEnds(*([step_id for step_id in each if step_id in step_ids] for each in lists))
+
 
 def find_loose_ends(steps: Sequence[Step]) -> LooseEnds:
     standing = {step.step_id for step in steps if step.has_effect}
-    owed = [
-        s.step_id for s in steps if s.undoes in standing and s.status in UNSUCCESSFUL and not s.is_settled
-    ]
+    unfinished = (step for step in steps if step.status in UNSUCCESSFUL or step.is_premature)
+    owed = [step.step_id for step in unfinished if step.undoes in standing and not step.is_settled]
     held = []
     # A person who has recorded that the pivot had no effect still chooses between going on and compensating.
     if any(step.is_pivot and (step.has_effect or step.is_settled) for step in steps):

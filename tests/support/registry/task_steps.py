@@ -15,6 +15,7 @@ from runlane.registry.definitions.model import Definition, parse_definition
 from runlane.registry.jobs import watched_steps
 from runlane.registry.jobs.task_jobs import StepKey
 from runlane.registry.runs import task_functions
+from runlane.registry.runs.late_successes import review_late_successes
 from runlane.registry.runs.task_steps import advance_steps, review_changed
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
@@ -107,6 +108,7 @@ async def advance_changed_steps(conn: Connection, *, may_be_locked: bool = False
     for batch in batches:
         assert await advance_steps(conn, batch) or may_be_locked
     await review_changed(conn)
+    await review_late_successes(conn)
     return bool(batches)
 
 

@@ -63,8 +63,8 @@ class StatisticSnapshotCreated(Payload):
 class RunPayload(Payload):
     """A run changed state.
 
-    `kind` says how the run was started, and `reason` explains a failure or cancellation, or why the next run
-    of a workflow that repeats is held.
+    `kind` says how the run was started, and `reason` explains a failure or cancellation, or why the run
+    waits for a person: its next iteration is held, or one of its tasks has succeeded late.
     """
 
     run_id: UUID
