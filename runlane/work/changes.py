@@ -7,9 +7,13 @@ An item's *version* is computed from its row, so no writer can forget to announc
 
 from collections.abc import Sequence
 from typing import Final
+from uuid import UUID
+
+from sqlalchemy import update
 
 from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.tables import work_attempts
 from runlane.db.tables.work import IS_UNSEEN, ITEM_VERSION
 
 UNSEEN_ITEMS: Final = f"""(
@@ -29,3 +33,9 @@ async def mark_seen(conn: Connection, items: Sequence[Record]) -> None:
     """Mark rows of `UNSEEN_ITEMS` as seen. An item that is locked, or has changed since, stays unseen."""
     rows = [(item["workspace_id"], item["id"], item["version"]) for item in items]
     await query.execute(conn, _MARK_SEEN, **query.arrays(rows, "workspace_ids", "ids", "versions"))
+
+
+async def mark_late_success_seen(conn: Connection, workspace_id: UUID, item_id: UUID, attempt: int) -> None:
+    """Record that an attempt's late success has been reviewed. Such a success changes no item's version."""
+    statement = update(work_attempts).filter_by(workspace_id=workspace_id, item_id=item_id, attempt=attempt)
+    await query.execute(conn, statement.values(late_success_seen_at=query.clock_timestamp()))

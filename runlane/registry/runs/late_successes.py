@@ -25,12 +25,13 @@ from runlane.core import names
 from runlane.db import parking, query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.db.tables import job_histories, jobs, run_steps, work_attempts
+from runlane.db.tables import job_histories, jobs, run_steps
 from runlane.db.tables.work import IS_UNSEEN_LATE_SUCCESS
 from runlane.registry.lifecycle.guards import COMPLETED, LIVE_JOB
 from runlane.registry.lifecycle.states import RUNS
 from runlane.registry.runs.lookups import LockedRun, is_step, lock_run
 from runlane.registry.runs.run_states import load_state
+from runlane.work.changes import mark_late_success_seen
 from runlane_sdk._engine.job_specs import derive_key
 from runlane_sdk._engine.step_graph import Condition, Step
 
@@ -67,8 +68,8 @@ WHERE j.workspace_id = $1 AND j.id = $2
 
 # A run can have two reruns, if it was left a debt after its successor had started. The successor is older.
 _NEXT_RERUN: Final = f"""
-SELECT h.id FROM job_histories h, {lookup_sql("run_steps", "run_id = h.id AND step_id = $2")} s
-WHERE h.rerun_of = $1 AND {_SEED} = $3 ORDER BY h.id LIMIT 1
+SELECT h.id FROM job_histories h, {lookup_sql("run_steps", "run_id = h.id AND step_id = $step_id")} s
+WHERE h.rerun_of = $run_id AND {_SEED} = $seed ORDER BY h.id LIMIT 1
 """
 
 _HAS_SAME_KEYS: Final = f"""s.step_id = $step_id AND {_SEED} = $seed
@@ -140,9 +141,7 @@ async def review_late_successes(conn: Connection) -> None:
                 return
             async with parking.isolate(conn, _LOOP, late.token):
                 await _review(conn, late)
-                seen = update(work_attempts).values(late_success_seen_at=query.clock_timestamp())
-                seen = seen.filter_by(workspace_id=late.workspace_id, item_id=late.item_id)
-                await query.execute(conn, seen.filter_by(attempt=late.attempt))
+                await mark_late_success_seen(conn, late.workspace_id, late.item_id, late.attempt)
 
 
 async def _review(conn: Connection, late: _LateSuccess) -> None:
@@ -155,7 +154,7 @@ async def _review(conn: Connection, late: _LateSuccess) -> None:
     if not affected:
         return
     last_id = own.run_id
-    while rerun_id := await conn.fetchval(_NEXT_RERUN, last_id, own.step_id, own.seed):
+    while rerun_id := await _find_next_rerun(conn, own, last_id):
         last_id = rerun_id
     if (await _load_outcomes(conn, own, last_id)).has_completed:
         return
@@ -178,10 +177,18 @@ async def _list_effects(conn: Connection, late: _LateSuccess) -> list[_Effect]:
     return effects
 
 
+async def _find_next_rerun(conn: Connection, effect: _Effect, run_id: UUID) -> UUID | None:
+    """Return the rerun of a run, if the job's step has the same idempotency keys in it."""
+    found = await query.fetch_values(
+        conn, _NEXT_RERUN, run_id=run_id, step_id=effect.step_id, seed=effect.seed
+    )
+    return found[0] if found else None
+
+
 async def _lock_last_run(conn: Connection, workspace_id: UUID, effect: _Effect) -> LockedRun:
     """Lock the job's run and the reruns in which its step has the same keys, and return the last one."""
     run = await lock_run(conn, workspace_id, effect.run_id)
-    while rerun_id := await conn.fetchval(_NEXT_RERUN, run.id, effect.step_id, effect.seed):
+    while rerun_id := await _find_next_rerun(conn, effect, run.id):
         run = await lock_run(conn, workspace_id, rerun_id)
     return run
 
