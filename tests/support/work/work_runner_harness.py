@@ -162,6 +162,7 @@ class RunnerHarness:
 async def drain_queue(pool: Pool, functions: WorkerFunctions, slots: int = 1) -> None:
     """Run the built-in handlers until no item is due or running."""
     config = ExecutorConfig("drain", [built_in_program()], WorkerSlots(slots, 0), functions=functions)
+    config = replace(config, waits_before_recovery=False)
     unfinished = """SELECT count(*) FROM work_items WHERE status = 'running' AND worker = 'drain'
                     OR status = 'runnable' AND run_after <= now() AND kind = ANY($1)"""
     async with WorkExecutor.open(pool, config) as executor:
