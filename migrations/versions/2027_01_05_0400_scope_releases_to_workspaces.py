@@ -7,7 +7,7 @@ deploy.
 from migrations.sql import execute
 
 revision = "workspace_releases"
-down_revision = "quiet_silence"
+down_revision = "late_successes"
 
 _TABLES = """
 CREATE TABLE workspace_releases (

@@ -32,7 +32,7 @@ from tests.support.work.work_queue_harness import QueueHarness
 ITEMS: Final = 5_000
 KILLS: Final = 14
 WORKERS: Final = ("work-1", "work-2")
-SETTINGS: Final = {"TEST_EXTRACTION_SLOTS": "0", "RUNLANE_LOG_LEVEL": "info"}
+SETTINGS: Final = {"RUNLANE_LOG_LEVEL": "info"}
 
 LONG: Final = max(3 * SLEEP.lease, SLEEP.lease + GRACE) + timedelta(seconds=10)
 """The duration of the first two items, which would be reclaimed without lease renewal."""

@@ -15,7 +15,6 @@ ENTRY_POINT: Final = __name__
 OVERRIDES: Final = {
     "TEST_HEARTBEAT_TIMEOUT_S": "runlane.processes.temporal_workers.BATCH_HEARTBEAT_TIMEOUT_S",
     "TEST_STREAM_MAX_LENGTH": "runlane.bridge.bus.stream.MAX_LENGTH",
-    "TEST_EXTRACTION_SLOTS": "runlane.work.runner.executor.EXTRACTION_SLOTS",
     "TEST_MAX_PREFETCH": "runlane.work.runner.executor.MAX_PREFETCH",
     "TEST_MAX_BATCH_SIZE": "runlane.settings.DispatchLimits:max_batch_size",
     "TEST_DISPATCH_BUDGET": "runlane.settings.DispatchLimits:budget",
