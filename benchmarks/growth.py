@@ -16,7 +16,8 @@ from benchmarks.report import Bound
 from runlane.db.connection import Connection, Pool, open_pool
 from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance import recovery, workers
-from runlane.maintenance.migrate import seed_tools, upgrade
+from runlane.maintenance.built_in_tools import seed_tools
+from runlane.maintenance.migrate import upgrade
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.scan_jobs import finalization
 from runlane.registry.scan_jobs.claims import ClaimRequest, claim_jobs

@@ -28,7 +28,8 @@ from xdist.scheduler import LoadFileScheduling
 
 from runlane.db.connection import Pool, open_pool
 from runlane.local.embedded.supervisor import Stack
-from runlane.maintenance.migrate import seed_tools, upgrade
+from runlane.maintenance.built_in_tools import seed_tools
+from runlane.maintenance.migrate import upgrade
 from runlane.settings import Settings
 from runlane.telemetry.logs import QUIET_LOGGERS
 from tests.support.bus.redis_servers import EMBEDDED, INSTALLED, installed_server, run_server

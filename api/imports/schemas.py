@@ -6,8 +6,9 @@ from uuid import UUID
 from pydantic import AwareDatetime, BaseModel, Field, StringConstraints
 
 from api.schemas import NetworkRef, Printable, RequestModel, ResponseModel
+from runlane.core.severities import RecordSeverity
 from runlane.scanning.tools.manual_findings import MAX_NAME_LENGTH
-from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH, RecordSeverity
+from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH
 from runlane.scanning.tools.scan_files import ScanFormat
 
 _Prose = Annotated[str, StringConstraints(max_length=MAX_EVIDENCE_LENGTH, pattern=r"^[^\x00]*$")]

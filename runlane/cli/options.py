@@ -19,7 +19,7 @@ from runlane.cli.errors import CommandError, ExitCode
 
 DEFAULT_DEFINITION = "domain_discovery"
 PRIORITIES: Final = choices("runlane.registry.lifecycle.states:Priority")
-SEVERITIES: Final = choices("runlane.scanning.tools.records:RecordSeverity")
+SEVERITIES: Final = choices("runlane.core.severities:RecordSeverity")
 GROUPS: Final = choices("runlane.workspaces.members:BUILT_IN_GROUPS")
 
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}

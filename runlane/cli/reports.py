@@ -12,7 +12,6 @@ from runlane.cli.client import ApiClient, Json, Query, get_field
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import Column, escape_controls, print_rows
 from runlane.reports.formats import ReportFormat
-from runlane.scanning.tools.login_sites import describe_login_sites
 
 MAX_RESULTS: Final = 20
 MAX_SUBJECTS: Final = 10
@@ -159,6 +158,8 @@ def _describe_loose_ends(run: Json) -> Iterator[str]:
 
 
 def _describe_logins(summary: Json) -> list[str]:
+    from runlane.scanning.tools.login_sites import describe_login_sites
+
     return describe_login_sites(cast("list[str] | None", summary.get("login_sites")))
 
 

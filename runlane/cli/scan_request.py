@@ -21,14 +21,14 @@ from runlane.cli.output import note
 from runlane.cli.reports import infer_format, require_writable
 from runlane.core.addresses import parse_address
 from runlane.core.errors import Invalid
-from runlane.core.hosts import format_endpoint
+from runlane.core.hosts import MAX_NETWORK_ADDRESSES, format_endpoint
+from runlane.core.severities import RecordSeverity
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.reports.baseline import Baseline
 from runlane.reports.formats import ReportFormat
 from runlane.scanning.tools.exclusions import infer_exclusion
 from runlane.scanning.tools.portlists import MalformedPorts, format_ports, parse_ports
-from runlane.scanning.tools.records import RecordSeverity
-from runlane.scanning.tools.targets import MAX_NETWORK_ADDRESSES, MAX_RUN_ADDRESSES, parse_target
+from runlane.scanning.tools.targets import MAX_RUN_ADDRESSES, parse_target
 from runlane.scanning.tools.urls import DEFAULT_PORTS, MalformedUrl, parse_url
 
 _T = TypeVar("_T")

@@ -1,4 +1,4 @@
-"""Configuration types for S3, Temporal and job dispatch.
+"""Configuration types for S3, Temporal, the language model and job dispatch.
 
 They are defined here so that `Settings` can build them without importing the modules that use them.
 """
@@ -81,3 +81,17 @@ class DispatchLimits:
     """
     finalize_wait_s: float = 1.0
     """How long the results of a batch may wait for those of others, while batches end in quick succession."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelConfig:
+    """The language model's OpenAI-compatible endpoint.
+
+    `daily_tokens` is the limit per workspace and UTC day.
+    """
+
+    url: str
+    name: str
+    api_key: str = field(default="", repr=False)
+    daily_tokens: int = 1_000_000
+    timeout_s: float = 120.0

@@ -1,6 +1,7 @@
 """Normalization of host names and IP addresses for comparison, storage and network requests."""
 
 import re
+from collections.abc import Iterator
 from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final
@@ -11,6 +12,9 @@ from runlane.core.addresses import parse_address, unwrap
 
 MAX_NAME_LENGTH: Final = 253
 """Maximum length of a domain name without the trailing dot. Source: RFC 1035 §2.3.4."""
+
+MAX_NETWORK_ADDRESSES: Final = 1024
+"""The size of the largest CIDR accepted as one target."""
 
 _LABEL: Final = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,61}[a-z0-9])?", re.ASCII)
 """RFC 1123 has no underscores, but resolvers and browsers accept them, so such hosts exist."""
@@ -102,3 +106,18 @@ def format_endpoint(host: str, port: int | None) -> str:
     if port is None:
         return host
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def containing_values(host: str) -> Iterator[str]:
+    """Yield a host and the domains or CIDR ranges that contain it, most specific first.
+
+    For example, `a.example.com` yields `a.example.com` and `example.com`. Top-level domains and ranges of
+    more than `MAX_NETWORK_ADDRESSES` addresses are left out, because they cannot be targets.
+    """
+    yield host
+    if (address := parse_address(host)) is not None:
+        for bits in range(1, MAX_NETWORK_ADDRESSES.bit_length()):
+            yield str(ip_network((address, address.max_prefixlen - bits), strict=False))
+    else:
+        while "." in (host := host.partition(".")[2]):
+            yield host

@@ -20,8 +20,8 @@ SpanKind = Literal["server", "client"]
 class Tracer(Protocol):
     """The backend of this module's functions. `runlane.telemetry.otlp` implements it."""
 
-    interceptor: "TracingInterceptor"
-
+    @property
+    def interceptor(self) -> "TracingInterceptor": ...
     def current_traceparent(self) -> str | None: ...
     def resume(self, traceparent: str | None) -> AbstractContextManager[None]: ...
     def start_span(

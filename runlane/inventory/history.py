@@ -24,8 +24,8 @@ from runlane.db.containment import contained_sql, run_assets_sql
 from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory.comparison import Attributes, describe_changes, flatten
+from runlane.inventory.findings.conditions import IS_OPEN, UNCOUNTED_VERDICT
 from runlane.inventory.findings.locations import finding_sql, of_host_sql
-from runlane.inventory.findings.triage import IS_OPEN, UNCOUNTED_VERDICT
 from runlane.inventory.merging.observations import MergeJob, columns
 from runlane.inventory.merging.planner_statistics import of_asset_sql
 from runlane.scanning.catalog import TOOLS

@@ -16,11 +16,10 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core.errors import Conflict, Invalid, NotFound
-from runlane.core.hosts import normalize_host, normalize_name, parse_range
+from runlane.core.hosts import containing_values, normalize_host, normalize_name, parse_range
 from runlane.core.names import is_uuid
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.scanning.tools.targets import containing_values
 from runlane_sdk.scope import Scope
 
 __all__ = [

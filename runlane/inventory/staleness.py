@@ -15,7 +15,7 @@ from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory.events import asset_stale
-from runlane.inventory.findings.triage import IS_OPEN
+from runlane.inventory.findings.conditions import IS_OPEN
 
 STALE_AFTER_DAYS: Final = 30
 

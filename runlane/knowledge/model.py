@@ -214,20 +214,6 @@ class DocumentTopic:
     product: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class ModelConfig:
-    """The language model's OpenAI-compatible endpoint.
-
-    `daily_tokens` is the limit per workspace and UTC day.
-    """
-
-    url: str
-    name: str
-    api_key: str = field(default="", repr=False)
-    daily_tokens: int = 1_000_000
-    timeout_s: float = 120.0
-
-
 def digest(*parts: object) -> str:
     """Hash JSON-like values."""
     return sha256(orjson.dumps(parts, default=str, option=orjson.OPT_SORT_KEYS)).hexdigest()

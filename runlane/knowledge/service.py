@@ -12,6 +12,7 @@ from uuid import UUID, uuid4
 from sqlalchemy import delete, select
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext
+from runlane.core.config import ModelConfig
 from runlane.core.errors import Invalid, TooLarge
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
@@ -24,7 +25,7 @@ from runlane.knowledge.documents import storage as documents
 from runlane.knowledge.documents.patches import audit_change
 from runlane.knowledge.exposures import service as exposures
 from runlane.knowledge.feeds.service import FeedStatus, list_statuses
-from runlane.knowledge.model import MAX_DOCUMENT_BYTES, IngestMode, ModelConfig, PublisherRank
+from runlane.knowledge.model import MAX_DOCUMENT_BYTES, IngestMode, PublisherRank
 from runlane.knowledge.pack import load_pack
 from runlane.knowledge.session import KnowledgeSettings, Session, find_settings
 from runlane.work import kinds, payloads

@@ -15,12 +15,13 @@ from pydantic import TypeAdapter
 from sqlalchemy import Date, Table, bindparam, case, cast, func, select, update
 from sqlalchemy.dialects.postgresql import insert
 
+from runlane.core.config import ModelConfig
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found, require_found
 from runlane.db.query import Condition, RowT
 from runlane.db.tables import knowledge_artifacts, knowledge_claims, knowledge_settings, work_items
-from runlane.knowledge.model import ClaimStatus, ModelConfig
+from runlane.knowledge.model import ClaimStatus
 from runlane.knowledge.operations import Environment
 from runlane.knowledge.pack import Pack, load_pack
 from runlane.work.enqueue import enqueue

@@ -5,9 +5,10 @@ from typing import TypeVar
 
 from runlane.clients import downloads
 from runlane.clients.egress_policy import EgressPolicy
+from runlane.core.config import ModelConfig
 from runlane.knowledge import operations as ops
 from runlane.knowledge.documents import ingestion, llm, maintenance, patches, truth, wiki
-from runlane.knowledge.model import MAX_DOCUMENT_BYTES, ModelConfig, Question
+from runlane.knowledge.model import MAX_DOCUMENT_BYTES, Question
 from runlane.knowledge.session import Session, parse_ref, read_session, write_session
 from runlane.work import payloads
 from runlane.work.functions import CallContext, CommitContext, WorkerFunctions

@@ -19,7 +19,7 @@ from runlane.core import names
 from runlane.core.outcomes import Outcome
 from runlane.db import query, tables
 from runlane.db.connection import Connection
-from runlane.inventory.findings.triage import IS_OPEN
+from runlane.inventory.findings.conditions import IS_OPEN
 from runlane.maintenance.retention import OUTBOX_DAYS
 from runlane.registry.jobs.workflow_jobs import RECORDED, without_snapshot_sql
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS

@@ -16,19 +16,12 @@ from typing import TYPE_CHECKING, Final
 
 import asyncpg
 import structlog
-from sqlalchemy.dialects.postgresql import insert
 
 from runlane.core.backoff import Backoff, pause
 from runlane.core.errors import Unavailable
-from runlane.db import query
-from runlane.db.connection import Connection, Pool, open_connection
+from runlane.db.connection import Connection, open_connection
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.db.tables.definitions import tools
 from runlane.maintenance.upgrade_check import require_upgradable
-from runlane.scanning.catalog import TOOLS
-from runlane.scanning.probes import noop
-from runlane.scanning.tools import FanOut
-from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
 if TYPE_CHECKING:  # Every process checks the schema, but only migrations need Alembic.
     from alembic.config import Config
@@ -101,35 +94,6 @@ async def refresh_member_views(url: str) -> None:
     async with open_connection(url) as conn:
         if await get_revision(conn) == head():
             await conn.execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; {read_member_views()}")
-
-
-async def seed_tools(pool: Pool, *, enable_noop: bool) -> None:
-    """Insert or update the rows of the built-in scan tools, and enable or disable `noop`."""
-    rows: list[dict[str, object]] = [
-        {
-            "id": tool.name,
-            "category": tool.category,
-            "fans_out": tool.fans_out,
-            "toolset": tool.toolset,
-            "version": tool.version,
-            "timeout_s": tool.timeout_s,
-            "parallelism": tool.parallelism,
-            "max_batch": tool.max_batch,
-            "large_max_batch": tool.large_max_batch,
-        }
-        for tool in sorted(TOOLS.values(), key=lambda tool: tool.name)
-    ]
-    shared = {"category": WORKFLOW_TOOLSET, "toolset": WORKFLOW_TOOLSET, "fans_out": FanOut.TARGETS}
-    rows += [rows[0] | shared | {"id": each.value} for each in WorkflowTool]  # Their limits are not used.
-    statement = insert(tools).values(rows)
-    upsert = statement.on_conflict_do_update(
-        index_elements=["id"],
-        set_={name: statement.excluded[name] for name in rows[0] if name != "id"},
-        where=tools.c.workspace_id.is_(None),
-    )
-    async with pool.acquire() as conn, conn.transaction():
-        await query.execute(conn, upsert)
-        await query.execute(conn, tools.update().filter_by(id=noop.TOOL.name).values(enabled=enable_noop))
 
 
 @cache

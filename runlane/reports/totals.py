@@ -13,8 +13,8 @@ from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import asset_services, run_observations, vulnerabilities
 from runlane.inventory import history
+from runlane.inventory.findings.conditions import is_counted
 from runlane.inventory.findings.lifecycle import DISMISSED_STATUSES
-from runlane.inventory.findings.triage import is_counted
 from runlane.inventory.lists.queries import InventoryFilter, select_findings, select_services
 from runlane.knowledge.exposures.coverage import has_exploitation_data
 from runlane.registry.inspection.queries import get_run_summary

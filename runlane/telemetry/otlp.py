@@ -7,8 +7,9 @@ FastAPI and the MCP SDK would trace paths, query strings and error messages, whi
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
+from functools import cached_property
 from importlib.metadata import version
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from opentelemetry import context, trace
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
@@ -17,10 +18,12 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExportResult
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, Sampler, SamplingResult
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-from temporalio.contrib.opentelemetry import TracingInterceptor
 
 from runlane.core import names
 from runlane.core.tracing import Attributes, SpanKind
+
+if TYPE_CHECKING:
+    from temporalio.contrib.opentelemetry import TracingInterceptor
 
 _PROPAGATOR: Final = TraceContextTextMapPropagator()
 _RUN_START: Final = f"StartWorkflow:{names.RUN_WORKFLOW}"
@@ -36,7 +39,13 @@ class OtlpTracer:
         self._provider.sampler = _RootFilter(self._provider.sampler)
         self._provider.add_span_processor(BatchSpanProcessor(_RedactingExporter()))
         self._tracer = self._provider.get_tracer("runlane")
-        self.interceptor = TracingInterceptor(self._tracer)
+
+    @cached_property
+    def interceptor(self) -> "TracingInterceptor":
+        # An application's worker exports traces too, but does not install Temporal's client.
+        from temporalio.contrib.opentelemetry import TracingInterceptor
+
+        return TracingInterceptor(self._tracer)
 
     def shutdown(self) -> None:
         self._provider.shutdown()

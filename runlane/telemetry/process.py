@@ -25,8 +25,10 @@ async def open_telemetry(process: str, host: str, port: int) -> AsyncIterator[No
         if process != "scan":
             await stack.enter_async_context(export_traces(process))
         if port:
+            await stack.enter_async_context(serve_metrics(process, host, port))
+        # A queue worker never connects to Temporal, and an application's worker does not install its client.
+        if port and process != "queue":
             from runlane.telemetry.temporal_metrics import export_temporal_metrics
 
-            await stack.enter_async_context(serve_metrics(process, host, port))
             await stack.enter_async_context(export_temporal_metrics())
         yield

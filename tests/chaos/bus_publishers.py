@@ -17,8 +17,8 @@ from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
 from runlane.bridge.events.payloads.inventory import AssetDiscovered, TargetCreated, VulnerabilityDetected
 from runlane.bridge.events.payloads.scanning import JobCancelled, JobCreated
 from runlane.core import names
+from runlane.core.severities import RecordSeverity
 from runlane.db.connection import Connection, Pool
-from runlane.scanning.tools.records import RecordSeverity
 from tests.chaos.bus_tenants import Tenant
 from tests.e2e.installation import DATABASE_ERRORS
 

@@ -19,7 +19,8 @@ from temporalio.client import Client
 from runlane.clients.storage import Storage
 from runlane.db.connection import Pool, open_pool
 from runlane.local.embedded.supervisor import Stack
-from runlane.maintenance.migrate import seed_tools, upgrade
+from runlane.maintenance.built_in_tools import seed_tools
+from runlane.maintenance.migrate import upgrade
 from runlane.settings import Settings
 from tests.replay.scenarios import SCENARIOS, Execution, Scenario
 from tests.support.factories import insert_workspace

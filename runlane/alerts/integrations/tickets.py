@@ -32,8 +32,8 @@ from runlane.db.crud import require_found
 from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import deliveries, integrations, tickets
 from runlane.inventory.event_filters import locate_events
+from runlane.inventory.findings.conditions import IS_OPEN
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES
-from runlane.inventory.findings.triage import IS_OPEN
 from runlane.inventory.lists.queries import Finding, get_finding
 from runlane.work import kinds, payloads
 from runlane.work.enqueue import enqueue

@@ -28,7 +28,6 @@ from runlane.cli.output import (
     print_result,
     print_rows,
 )
-from runlane.knowledge.model import MAX_DOCUMENT_BYTES, PublisherRank
 
 app = typer.Typer(no_args_is_help=True, help="Load CVE feeds and advisories, and search them.")
 
@@ -121,8 +120,11 @@ def add(
         str | None, typer.Option(help="Publisher to cite if a document does not name one.")
     ] = None,
     rank: Annotated[
-        PublisherRank | None,
-        typer.Option(help="The highest level of trust to give to statements in these documents."),
+        str | None,
+        typer.Option(
+            help="The highest level of trust to give to statements in these documents: "
+            f"{choices('runlane.knowledge.model:PublisherRank')}."
+        ),
     ] = None,
     mode: Annotated[
         str | None,
@@ -207,6 +209,8 @@ def _submit(client: ApiClient, name: str, options: Mapping[str, str]) -> Json:
     If the file is unreadable or the URL is rejected, this returns a result with the status `failed` instead
     of raising, so that the caller can go on to the next document.
     """
+    from runlane.knowledge.model import MAX_DOCUMENT_BYTES
+
     request = {"uri": _uri(name), **options}
     try:
         if "://" in name:

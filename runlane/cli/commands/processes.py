@@ -227,13 +227,8 @@ async def migrate_database(
     from runlane.clients.storage import Storage
     from runlane.core import names
     from runlane.db.connection import open_pool
-    from runlane.maintenance.migrate import (
-        check_upgrade,
-        is_at_head,
-        refresh_member_views,
-        seed_tools,
-        upgrade,
-    )
+    from runlane.maintenance.built_in_tools import seed_tools
+    from runlane.maintenance.migrate import check_upgrade, is_at_head, refresh_member_views, upgrade
 
     await require_database(settings, "database_url")
     await require_database(settings, "database_system_url")
@@ -359,7 +354,7 @@ def _run(name: str, process: "Process", interrupt: asyncio.Event | None = None) 
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(_until_stopped(name, process, settings, required, interrupt))
-    except (CommandError, RunlaneError):
+    except (CommandError, RunlaneError, ModuleNotFoundError):
         raise
     except Exception as error:
         # Log through structlog, because the default traceback would not redact credentials.

@@ -21,6 +21,7 @@ from runlane.core.redaction.scrub import scrub_text
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
+from runlane.inventory.findings.conditions import IS_OPEN
 from runlane.inventory.findings.lifecycle import CauseKind, NotSeen, Proof
 from runlane.inventory.findings.locations import (
     ANY_NAME,
@@ -30,7 +31,6 @@ from runlane.inventory.findings.locations import (
     of_host_sql,
 )
 from runlane.inventory.findings.transitions import apply_causes
-from runlane.inventory.findings.triage import IS_OPEN
 from runlane.inventory.merging.observations import (
     CheckCoverage,
     MergeJob,

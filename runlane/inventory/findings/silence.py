@@ -28,10 +28,10 @@ from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql, run_assets_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import silent_targets, targets
+from runlane.inventory.findings.conditions import IS_OPEN
 from runlane.inventory.findings.lifecycle import MAX_GAP_DAYS, UNSEEN_DAYS
 from runlane.inventory.findings.locations import finding_sql, of_host_sql
 from runlane.inventory.findings.rechecks import IS_TRACKED, LOST_ADDRESS, Evidence, count_evidence
-from runlane.inventory.findings.triage import IS_OPEN
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import JobReason
 

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from typing import Final, TypeAlias
 from uuid import UUID
 
+from runlane.core.severities import RecordSeverity
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.inventory.findings.conditions import counted_sql
 from runlane.inventory.findings.locations import finding_sql, of_host_sql
-from runlane.inventory.findings.triage import counted_sql
-from runlane.scanning.tools.records import RecordSeverity
 
 Counts: TypeAlias = defaultdict[UUID, dict[str, int]]
 """For each id, the number of findings by severity."""

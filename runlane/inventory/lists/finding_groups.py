@@ -10,12 +10,13 @@ from sqlalchemy import Integer, cast, func, select
 
 from runlane.core.errors import Invalid
 from runlane.core.read_models import described, internal, read_model
+from runlane.core.severities import RecordSeverity
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.tables import members, vulnerabilities
 from runlane.db.tables.inventory import COUNTED_RISK, OPEN_RISK
-from runlane.inventory.findings.triage import get_deadline, is_counted, is_overdue
+from runlane.inventory.findings.conditions import get_deadline, is_counted, is_overdue
 from runlane.inventory.lists.queries import (
     UNASSIGNED,
     Finding,
@@ -25,7 +26,6 @@ from runlane.inventory.lists.queries import (
     select_findings,
 )
 from runlane.inventory.scopes import Scope
-from runlane.scanning.tools.records import RecordSeverity
 
 MAX_MATCHES: Final = 10_000
 """Findings per action on all matches. They stay locked against merges until it commits."""

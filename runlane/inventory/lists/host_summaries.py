@@ -7,7 +7,7 @@ slow, but never wrong. Source: `docs/adr/0056-answer-exactly-at-any-size.md`.
 """
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from operator import itemgetter
@@ -24,7 +24,6 @@ from sqlalchemy import (
     delete,
     func,
     literal,
-    or_,
     select,
     true,
     union,
@@ -35,15 +34,13 @@ from sqlalchemy.dialects.postgresql import ARRAY, insert
 from runlane.db import parking, query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, in_hashed
-from runlane.db.project_limits import is_limited, whole_workspace
+from runlane.db.project_limits import whole_workspace
 from runlane.db.tables import (
     asset_services,
     assets,
     finding_locations,
     host_summaries,
     pending_summary_hosts,
-    project_assets,
-    projects,
     targets,
     technologies,
     vulnerabilities,
@@ -52,12 +49,16 @@ from runlane.db.tables.base import Timestamp
 from runlane.inventory.lists import search_texts
 from runlane.inventory.lists.check_states import IS_IN_USE, CheckState, load_checks
 from runlane.inventory.lists.search_texts import join_texts, text_of
+from runlane.inventory.lists.summary_search import (
+    list_own_projects,
+    select_members,
+    select_peers,
+    select_stale,
+)
 
 CHUNK_SIZE: Final = 1_000
 """The hosts that are judged at once."""
 
-FEW_HOSTS: Final = 2_500
-"""A search looks up the rows of this many hosts. With more, it reads its list and skips other hosts."""
 
 _LOOP: Final = parking.Loop("host summaries")
 _IS_LIVE: Final = assets.c.gone_at.is_(None) & IS_IN_USE
@@ -74,66 +75,11 @@ class StateCount:
     tried_at: datetime | None
 
 
-@dataclass(frozen=True, slots=True)
-class TextSearch:
-    """A search for a text. By table, `candidates` has a cheap condition that all of its matches meet."""
-
-    text: str
-    candidates: Mapping[FromClause, query.Condition]
-
-    def __str__(self) -> str:
-        return self.text
-
-
-async def prepare_search(conn: Connection, workspace_id: UUID, text: str) -> TextSearch:
-    """Narrow a search to the hosts whose summaries contain the text or are out of date."""
-    project_ids = await _list_own_projects(conn)
-    candidates: dict[FromClause, query.Condition] = {}
-    async with whole_workspace(conn):  # The IDs only filter rows that are then read under the limit.
-        [row] = await query.fetch_records(conn, _select_candidates(workspace_id, text, project_ids))
-        stale, by_name, by_service, by_finding = (set(ids or ()) for ids in row)
-        for table, key, host_ids in (
-            (assets, assets.c.id, stale | by_name | by_service),
-            (asset_services, asset_services.c.asset_id, stale | by_service),
-            (vulnerabilities, vulnerabilities.c.asset_id, stale | by_finding),
-        ):
-            if len(host_ids) <= FEW_HOSTS:
-                own = (
-                    select(table.c.id).filter_by(workspace_id=workspace_id).where(query.any_of(key, host_ids))
-                )
-                candidates[table] = query.any_of(table.c.id, await query.fetch_values(conn, own))
-            # A limited member sees a shared finding under their own host, whose summary lacks its text.
-            elif project_ids is None or table is not vulnerabilities:
-                candidates[table] = in_hashed(key, literal(list(host_ids), ARRAY(Uuid)))
-    return TextSearch(text, candidates)
-
-
-def _select_candidates(workspace_id: UUID, text: str, project_ids: Sequence[UUID] | None) -> Select[Any]:
-    """Select four arrays of hosts: those out of date, and those that match in each of their three texts."""
-    spellings = [func.lower(each) for each in (text, search_texts.as_stored_name(text)) if each is not None]
-    summary = host_summaries.c
-    matching = [
-        func.array_agg(summary.asset_id).filter(or_(*(func.strpos(column, each) > 0 for each in spellings)))
-        for column in summary["host_text", "service_text", "finding_text"]
-    ]
-    stale = func.array(_select_stale(workspace_id).scalar_subquery())
-    statement = select(stale, *matching).where(summary.workspace_id == workspace_id)
-    if project_ids is None:
-        return statement
-    members = _select_members(workspace_id, project_ids)
-    with_their_findings = select(vulnerabilities.c.asset_id).where(
-        vulnerabilities.c.id == finding_locations.c.finding_id,
-        finding_locations.c.workspace_id == workspace_id,
-        finding_locations.c.asset_id.in_(members),
-    )
-    return statement.where(summary.asset_id.in_(union(members, with_their_findings)))
-
-
 async def count_states(
     conn: Connection, workspace_id: UUID, target_id: UUID | None = None
 ) -> list[StateCount]:
     """Count the live hosts that the connection may see, or those of one target, by state."""
-    project_ids = await _list_own_projects(conn)
+    project_ids = await list_own_projects(conn)
     async with whole_workspace(conn):
         hosts = (await _select_states(conn, workspace_id, project_ids, [target_id] if target_id else None)).c
         totals = (
@@ -150,7 +96,7 @@ async def count_states(
 
 async def find_blocked_targets(conn: Connection, workspace_id: UUID, ids: Sequence[UUID]) -> set[UUID]:
     """Return those of these targets that contain a blocked host which the connection may see."""
-    project_ids = await _list_own_projects(conn)
+    project_ids = await list_own_projects(conn)
     async with whole_workspace(conn):
         hosts = await _select_states(conn, workspace_id, project_ids, ids)
         blocked = select(hosts).where(hosts.c.check_state == CheckState.BLOCKED, _contains(targets, hosts))
@@ -158,10 +104,6 @@ async def find_blocked_targets(conn: Connection, workspace_id: UUID, ids: Sequen
             targets.c.workspace_id == workspace_id, query.any_of(targets.c.id, ids)
         )
         return set(await query.fetch_values(conn, chosen.where(blocked.suffix_with(AS_LOOKUP).exists())))
-
-
-async def _list_own_projects(conn: Connection) -> list[UUID] | None:
-    return await query.fetch_values(conn, select(projects.c.id)) if is_limited(conn) else None
 
 
 async def _select_states(
@@ -178,14 +120,14 @@ async def _select_states(
         deleted = own_targets.where(target.c.deleted_at.is_not(None))
         conditions = [table.c.workspace_id == workspace_id, table.c.target_id.not_in(deleted)]
         if project_ids is not None:
-            conditions.append(host_id.in_(_select_members(workspace_id, project_ids)))
+            conditions.append(host_id.in_(select_members(workspace_id, project_ids)))
         if target_ids is not None:
             conditions.append(
                 own_targets.where(query.any_of(target.c.id, target_ids), _contains(target, table)).exists()
             )
         return conditions
 
-    stale = await query.fetch_values(conn, _select_stale(workspace_id))
+    stale = await query.fetch_values(conn, select_stale(workspace_id))
     summary = host_summaries.c
     stored = select(*summary["path", "check_state", "tried_at"])
     stored = stored.where(summary.is_live, *is_wanted(host_summaries, summary.asset_id))
@@ -218,32 +160,6 @@ async def _judge(conn: Connection, workspace_id: UUID, host_ids: Sequence[UUID])
 
 def _contains(target: FromClause, host: FromClause) -> query.Condition:
     return (host.c.path >= target.c.path) & (host.c.path < target.c.path_end)
-
-
-def _select_members(workspace_id: UUID, project_ids: Sequence[UUID]) -> Select[Any]:
-    members = select(project_assets.c.asset_id).filter_by(workspace_id=workspace_id)
-    return members.where(query.any_of(project_assets.c.project_id, project_ids))
-
-
-def _select_stale(workspace_id: UUID) -> Select[Any]:
-    """Select the hosts whose summaries are missing or out of date."""
-    pending = select(pending_summary_hosts).filter_by(workspace_id=workspace_id).subquery()
-    return select(union(select(pending.c.asset_id), _select_peers(pending)).subquery())
-
-
-def _select_peers(pending: FromClause) -> Select[Any]:
-    """Select the hosts whose services share the checks on the ports of some `pending_summary_hosts`."""
-    ports = (
-        select(*pending.c["workspace_id", "address", "port"])
-        .where(pending.c.port.is_not(None))
-        .distinct()
-        .subquery()
-    )
-    service = asset_services.alias().c
-    # Uses the index asset_services_shared.
-    shared = select(service.asset_id).where(service.web_seen_at.is_(None), service.tls.is_(None))
-    peers = shared.where(*(service[each.name] == each for each in ports.c)).suffix_with(AS_LOOKUP).lateral()
-    return select(peers).join_from(ports, peers, true())
 
 
 _OLDEST: Final = f"""
@@ -289,7 +205,7 @@ async def _take_requests(conn: Connection, workspace_id: UUID, host_ids: Sequenc
     own = delete(pending).where(
         pending.c.workspace_id == workspace_id, query.any_of(pending.c.asset_id, host_ids)
     )
-    [peer] = _select_peers(own.returning(pending).cte()).subquery().c
+    [peer] = select_peers(own.returning(pending).cte()).subquery().c
     others = select(literal(workspace_id, Uuid), peer).where(~query.any_of(peer, host_ids)).distinct()
     await query.execute(conn, insert(pending).from_select(["workspace_id", "asset_id"], others))
 

@@ -12,6 +12,7 @@ from sqlalchemy.types import Boolean, Integer, Text
 
 from runlane.core.addresses import Address
 from runlane.core.read_models import described, read_model
+from runlane.core.severities import RecordSeverity
 from runlane.db import containment, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
@@ -37,9 +38,7 @@ from runlane.db.tables import (
     vulnerabilities,
 )
 from runlane.db.tables.inventory import OPEN_RISK
-from runlane.inventory.findings.lifecycle import OPEN_STATUSES, FindingStatus
-from runlane.inventory.findings.locations import MAX_LISTED, affected_sql
-from runlane.inventory.findings.triage import (
+from runlane.inventory.findings.conditions import (
     ASSIGNEE,
     UNCOUNTED_VERDICT,
     get_deadline,
@@ -47,14 +46,15 @@ from runlane.inventory.findings.triage import (
     is_postponed,
     projects_of_sql,
 )
+from runlane.inventory.findings.lifecycle import OPEN_STATUSES, FindingStatus
+from runlane.inventory.findings.locations import MAX_LISTED, affected_sql
 from runlane.inventory.lists import search_texts
-from runlane.inventory.lists.host_summaries import TextSearch, prepare_search
 from runlane.inventory.lists.search_texts import PRODUCT, TECHNOLOGY
+from runlane.inventory.lists.summary_search import TextSearch, prepare_search
 from runlane.inventory.scopes import ListScope, Scope, find_used_ranges, resolve_list_scope
 from runlane.inventory.sources import marks
 from runlane.inventory.sources.marks import HostMark
 from runlane.inventory.targets.selection import hosts_in, in_ranges
-from runlane.scanning.tools.records import RecordSeverity
 
 _LOCATION: Final = func.coalesce(
     vulnerabilities.c.url, search_texts.HOST + ":" + cast(vulnerabilities.c.port, Text), assets.c.value

@@ -7,12 +7,12 @@ from uuid import UUID
 from pydantic import BeforeValidator, Field, ValidationError
 
 from runlane.core.errors import Invalid
+from runlane.core.severities import RecordSeverity
 from runlane.db.pagination import PageRequest
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES, FindingStatus
 from runlane.inventory.lists import queries
 from runlane.inventory.lists.queries import InventoryFilter
 from runlane.inventory.scopes import ListScope
-from runlane.scanning.tools.records import RecordSeverity
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane_sdk._values.codec import to_json
 from runlane_sdk._values.validation import StrictModel, field_errors

@@ -10,6 +10,7 @@ from uuid import UUID
 from runlane.core.names import MANUAL_TOOL
 from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub_text
+from runlane.core.severities import RecordSeverity
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
@@ -17,10 +18,10 @@ from runlane.db.tables import vulnerabilities
 from runlane.inventory import history
 from runlane.inventory.events import finding_columns_sql, finding_detected
 from runlane.inventory.findings import rechecks
+from runlane.inventory.findings.conditions import IS_DISMISSED, IS_OPEN
 from runlane.inventory.findings.lifecycle import CauseKind, Seen
 from runlane.inventory.findings.locations import ANY_NAME, choose_hosts, has_left_sql
 from runlane.inventory.findings.transitions import apply_causes
-from runlane.inventory.findings.triage import IS_DISMISSED, IS_OPEN
 from runlane.inventory.merging.file_contents import find_unjudged
 from runlane.inventory.merging.folding import Folding
 from runlane.inventory.merging.former_keys import adopt_former_keys, join_wider_findings
@@ -44,7 +45,7 @@ from runlane.inventory.merging.upserts import (
 from runlane.inventory.merging.urls import merge_urls
 from runlane.inventory.merging.web import merge_libraries
 from runlane.scanning.catalog import LIBRARY_TOOL, PROBE_NAMES
-from runlane.scanning.tools.records import FindingRecord, RecordSeverity
+from runlane.scanning.tools.records import FindingRecord
 from runlane.scanning.tools.redaction import mask_command
 
 MAX_MATCHES: Final = 100

@@ -24,10 +24,10 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import lookup_sql
 from runlane.db.tables import finding_locations
+from runlane.inventory.findings.conditions import IS_DISMISSED
 from runlane.inventory.findings.lifecycle import CauseKind, Unjudged
 from runlane.inventory.findings.locations import drop_locations, finding_sql, of_host_sql
 from runlane.inventory.findings.transitions import apply_causes
-from runlane.inventory.findings.triage import IS_DISMISSED
 from runlane.inventory.merging.observations import MergeTracker, columns
 from runlane.inventory.merging.sightings import Sighting, combine_findings
 from runlane.scanning.tools.checks import builtin_checks

@@ -23,6 +23,7 @@ from runlane.core.hosts import normalize_host
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
+from runlane.inventory.findings.conditions import IS_DISMISSED, MANUAL_VALUES
 from runlane.inventory.findings.lifecycle import CauseKind, Duplicate
 from runlane.inventory.findings.locations import (
     choose_hosts,
@@ -31,7 +32,6 @@ from runlane.inventory.findings.locations import (
     has_left_sql,
 )
 from runlane.inventory.findings.transitions import apply_causes
-from runlane.inventory.findings.triage import IS_DISMISSED, MANUAL_VALUES
 from runlane.inventory.merging.observations import (
     CheckCoverage,
     MergeJob,

@@ -21,8 +21,8 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory.events import finding_assignment, finding_columns_sql
+from runlane.inventory.findings.conditions import TODAY_SQL, counted_sql, projects_of_sql
 from runlane.inventory.findings.locations import of_host_sql
-from runlane.inventory.findings.triage import TODAY_SQL, counted_sql, projects_of_sql
 
 
 def owner_sql(finding: str) -> str:

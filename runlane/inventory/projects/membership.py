@@ -24,8 +24,8 @@ from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, containing_sql, domain_sql
 from runlane.db.lookups import lookup_sql
 from runlane.db.tables import project_assets
+from runlane.inventory.findings.conditions import IS_OPEN
 from runlane.inventory.findings.locations import finding_sql, of_host_sql
-from runlane.inventory.findings.triage import IS_OPEN
 from runlane.inventory.projects.assignment import assign_findings_of_hosts
 from runlane.inventory.trigger_queue import (
     HOPS_EXCEEDED,

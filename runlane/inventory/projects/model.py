@@ -14,7 +14,7 @@ from uuid import UUID
 
 from runlane.core.errors import Invalid
 from runlane.core.hosts import MalformedHost, normalize_name
-from runlane.scanning.tools.records import RecordSeverity
+from runlane.core.severities import RecordSeverity
 from runlane.scanning.tools.targets import check_tags
 
 MAX_RULES: Final = 100

@@ -19,8 +19,8 @@ from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import vulnerabilities
+from runlane.inventory.findings.conditions import IS_OPEN, TODAY_SQL, get_deadline, is_counted, is_overdue
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES
-from runlane.inventory.findings.triage import IS_OPEN, TODAY_SQL, get_deadline, is_counted, is_overdue
 from runlane.inventory.lists.queries import InventoryFilter, select_findings
 from runlane.inventory.projects.assignment import assignment_columns_sql, emit_assignments, owner_sql
 from runlane.inventory.scopes import Scope

@@ -38,7 +38,7 @@ from runlane.db.tables import (
     projects,
     schedules,
 )
-from runlane.inventory.findings.triage import projects_of_sql
+from runlane.inventory.findings.conditions import projects_of_sql
 from runlane.inventory.projects.model import MembershipRule, RuleKind, parse_rules
 from runlane.inventory.scopes import require_unprotected
 from runlane.inventory.targets.selection import find_missing_targets

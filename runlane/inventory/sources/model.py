@@ -8,8 +8,13 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from runlane.core.addresses import parse_address
-from runlane.core.hosts import MalformedHost, has_leading_underscore, is_service_name, normalize_host
-from runlane.scanning.tools.targets import containing_values
+from runlane.core.hosts import (
+    MalformedHost,
+    containing_values,
+    has_leading_underscore,
+    is_service_name,
+    normalize_host,
+)
 from runlane_sdk.errors import PermanentError
 
 MAX_RECORDS: Final = 200_000

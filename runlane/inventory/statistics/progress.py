@@ -33,8 +33,8 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import finding_activity, finding_locations, project_assets, projects, vulnerabilities
+from runlane.inventory.findings.conditions import TODAY, is_counted, is_overdue, is_postponed
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES, CauseKind, FindingStatus
-from runlane.inventory.findings.triage import TODAY, is_counted, is_overdue, is_postponed
 from runlane.inventory.lists.queries import InventoryFilter, resolve_filter, select_findings
 from runlane.scanning.tools.records import SEVERITIES
 

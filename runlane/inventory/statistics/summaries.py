@@ -16,19 +16,19 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core.read_models import described, from_json, read_model
+from runlane.core.severities import RecordSeverity
 from runlane.db import parking, query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import OUTERMOST_TARGETS, contained_sql
 from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
+from runlane.inventory.findings.conditions import counted_sql
 from runlane.inventory.findings.locations import finding_sql, of_host_sql
-from runlane.inventory.findings.triage import counted_sql
 from runlane.inventory.lists import host_summaries
 from runlane.inventory.lists.finding_groups import count_by_severity
 from runlane.inventory.scopes import Scope
 from runlane.inventory.statistics.model import AffectedResources
 from runlane.inventory.targets.overlaps import request_recount
-from runlane.scanning.tools.records import RecordSeverity
 
 RUNS_PER_CHUNK: Final = 10
 TARGETS_PER_RUN: Final = 1_000

@@ -5,11 +5,11 @@ from itertools import islice
 from typing import Final
 from uuid import UUID
 
+from runlane.core.hosts import containing_values
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import targets
 from runlane.inventory.targets.service import Target, select_targets
-from runlane.scanning.tools.targets import containing_values
 
 _HOSTS_PER_QUERY: Final = 250
 """Limits memory and the time between awaits: one name can have over 100 parent domains."""

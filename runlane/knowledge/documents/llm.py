@@ -13,11 +13,12 @@ from jsonschema import Draft202012Validator
 from sqlalchemy import func, update
 
 from runlane.clients.downloads import network_deadline, read_body
+from runlane.core.config import ModelConfig
 from runlane.core.proxies import find_proxy
 from runlane.db import query
 from runlane.db.connection import Pool
 from runlane.db.tables import knowledge_settings as settings
-from runlane.knowledge.model import ModelConfig, Question
+from runlane.knowledge.model import Question
 from runlane.knowledge.operations import BUDGET_EXCEEDED, Answer
 from runlane.knowledge.session import TODAY, TOKENS_USED_TODAY
 from runlane_sdk._transport.tls import ssl_context

@@ -39,10 +39,10 @@ from runlane.db.tables import asset_services as services
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
 from runlane.inventory.events import exposure_detected, exposure_reopened, finding_columns_sql
+from runlane.inventory.findings.conditions import IS_OPEN, MANUAL_VALUES
 from runlane.inventory.findings.lifecycle import Cause, CauseKind, Duplicate, NotSeen, Proof, Seen
 from runlane.inventory.findings.locations import place_exposures
 from runlane.inventory.findings.transitions import apply_causes
-from runlane.inventory.findings.triage import IS_OPEN, MANUAL_VALUES
 from runlane.inventory.merging.upserts import to_json
 from runlane.inventory.projects.assignment import assign_findings
 from runlane.knowledge import cvss

@@ -38,6 +38,7 @@ from runlane.inventory.trigger_queue import Discoverer
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition
 from runlane.registry.lifecycle.limits import OPEN_RUNS, check_limit
+from runlane.registry.lifecycle.scan_columns import ScanColumns
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.policies.logins import add_login_sites
 from runlane.registry.policies.rate_limits import check_rates_sufficient
@@ -113,19 +114,6 @@ class ScanOptions:
         """Return the values of the columns that `ScanColumns` lists."""
         values = {each.name: getattr(self, each.name) for each in fields(ScanColumns)}
         return values | {"exclusions": [asdict(each) for each in self.exclusions]}
-
-
-@dataclass(frozen=True, slots=True)
-class ScanColumns:
-    """The columns of `job_histories` that store a run's `ScanOptions`."""
-
-    project_id: UUID | None
-    exclusions: list[dict[str, str]]
-    rate_per_s: int | None
-    is_exact: bool
-    max_age_days: int | None
-    port: int | None
-    rescan_of: UUID | None
 
 
 @dataclass(frozen=True, slots=True)

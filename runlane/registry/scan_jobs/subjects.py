@@ -19,8 +19,8 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import containing_sql, run_assets_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
+from runlane.inventory.findings.conditions import IS_OPEN
 from runlane.inventory.findings.locations import finding_sql, of_host_sql
-from runlane.inventory.findings.triage import IS_OPEN
 from runlane.inventory.merging.service_checks import ROTATING_CATEGORIES
 from runlane.registry.definitions.connectors import get_tool
 from runlane.registry.lifecycle.new_jobs import JobChunk, Subject

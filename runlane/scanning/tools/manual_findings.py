@@ -17,14 +17,9 @@ from runlane.core.errors import Invalid
 from runlane.core.hosts import normalize_host
 from runlane.core.names import MANUAL_TOOL
 from runlane.core.redaction.scrub import scrub_text
+from runlane.core.severities import RecordSeverity
 from runlane.scanning.tools.adapters.adapter import RawRecord
-from runlane.scanning.tools.records import (
-    MAX_EVIDENCE_LENGTH,
-    MalformedRecord,
-    RecordSeverity,
-    digest,
-    parse_sent_url,
-)
+from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH, MalformedRecord, digest, parse_sent_url
 
 MAX_NAME_LENGTH: Final = 500
 

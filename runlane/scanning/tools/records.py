@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 from runlane.core.hosts import MalformedHost, normalize_host, normalize_name
 from runlane.core.json_values import JsonValue, clean_text, sanitize_json
+from runlane.core.severities import RecordSeverity
 from runlane.scanning.tools.finding_identity import MAX_CONTENTS, identify_path
 from runlane.scanning.tools.outcomes import MAX_REASON_LENGTH
 from runlane.scanning.tools.portlists import PROTOCOLS
@@ -506,16 +507,6 @@ def parse_url_record(raw: object) -> UrlRecord:
         found_in=fields.one_of("found_in", URL_PLACES),
         names=fields.texts("names", 300, MAX_LINKED_NAMES),
     )
-
-
-class RecordSeverity(StrEnum):
-    """The severity of a finding, in ascending order."""
-
-    INFO = "info"
-    LOW = "low"
-    MEDIUM = "medium"
-    HIGH = "high"
-    CRITICAL = "critical"
 
 
 SEVERITIES: Final = tuple(severity.value for severity in reversed(RecordSeverity))  # The worst is first.

@@ -24,10 +24,13 @@ from runlane.core.addresses import (
     unwrap,
 )
 from runlane.core.errors import Invalid
-from runlane.core.hosts import MAX_NAME_LENGTH, MalformedHost, normalize_host, normalize_name
-
-MAX_NETWORK_ADDRESSES: Final = 1024
-"""The size of the largest CIDR accepted as one target."""
+from runlane.core.hosts import (
+    MAX_NAME_LENGTH,
+    MAX_NETWORK_ADDRESSES,
+    MalformedHost,
+    normalize_host,
+    normalize_name,
+)
 
 MAX_RUN_ADDRESSES: Final = 65_536
 """The total size of a run's CIDR targets. Each address becomes an asset."""
@@ -171,21 +174,6 @@ def check_tags(tags: Sequence[str]) -> Iterator[str]:
             detail = f"Tag {tag[:100]!r} is invalid. Use up to 64 lower-case letters, digits and '_.:-'."
             raise Invalid(detail, code="targets.tags")
         yield tag
-
-
-def containing_values(host: str) -> Iterator[str]:
-    """Yield a host and the domains or CIDR ranges that contain it, most specific first.
-
-    For example, `a.example.com` yields `a.example.com` and `example.com`. Top-level domains and ranges of
-    more than `MAX_NETWORK_ADDRESSES` addresses are left out, because they cannot be targets.
-    """
-    yield host
-    if (address := parse_address(host)) is not None:
-        for bits in range(1, MAX_NETWORK_ADDRESSES.bit_length()):
-            yield str(ip_network((address, address.max_prefixlen - bits), strict=False))
-    else:
-        while "." in (host := host.partition(".")[2]):
-            yield host
 
 
 def _refuse_unsafe_text(text: str) -> None:

@@ -8,6 +8,7 @@ import pytest
 from runlane.bridge.events import Severity
 from runlane.bridge.events.payloads.base import FindingSeverity
 from runlane.core.outcomes import Outcome
+from runlane.core.severities import RecordSeverity
 from runlane.core.state_machine import StateMachine
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Pool
@@ -16,7 +17,6 @@ from runlane.inventory.lists import queries as inventory_queries
 from runlane.registry.fleet.service import WorkerStatus
 from runlane.registry.lifecycle.guards import LIVE_JOB
 from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS
-from runlane.scanning.tools.records import RecordSeverity
 from runlane.work.model import AttemptOutcome
 from runlane.work.states import ENDED, WorkStatus
 

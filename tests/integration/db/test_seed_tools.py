@@ -3,7 +3,7 @@
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.maintenance.migrate import seed_tools
+from runlane.maintenance.built_in_tools import seed_tools
 from runlane.scanning.catalog import TOOLS
 from runlane_sdk._engine.step_graph import WorkflowTool
 

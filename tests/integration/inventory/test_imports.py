@@ -11,7 +11,7 @@ from runlane.cli.errors import ExitCode
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.inventory.projects.membership import AffectedAsset, apply_asset_changes
-from runlane.maintenance.migrate import seed_tools
+from runlane.maintenance.built_in_tools import seed_tools
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.registry.importer import PATH, Importer

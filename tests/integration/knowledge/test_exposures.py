@@ -10,6 +10,7 @@ from temporalio.testing import ActivityEnvironment
 from activities.runs import AdvanceInput, RunActivities, RunRef
 from lanes.tasks.backlogs import evaluate_projects
 from runlane.bridge.bus.audit import AuditContext
+from runlane.core.severities import RecordSeverity
 from runlane.inventory.findings.lifecycle import FindingStatus
 from runlane.inventory.findings.triage import FindingChanges, update_findings
 from runlane.inventory.lists.queries import InventoryFilter
@@ -20,7 +21,6 @@ from runlane.knowledge.exposures import service as exposures
 from runlane.maintenance.model import SweepPart
 from runlane.registry.runs.advance import AdvanceRequest
 from runlane.registry.scan_jobs.run_hooks import find_pending_matches
-from runlane.scanning.tools.records import RecordSeverity
 from tests.support.factories import insert_pending_run, insert_run_target, insert_workspace
 from tests.support.knowledge.advisories import CVE, LAB_ADVISORIES, cve, kev, osv
 from tests.support.knowledge.pipeline import Pipeline

@@ -8,8 +8,9 @@ from dataclasses import replace
 
 import pytest
 
+from runlane.core.config import ModelConfig
 from runlane.knowledge.documents import llm
-from runlane.knowledge.model import ModelConfig, Question
+from runlane.knowledge.model import Question
 from runlane_sdk import PermanentError, TransientError
 from tests.support.bus.receivers import Received, Reply, Respond, receiver, reply
 from tests.support.knowledge.advisories import CVE, osv

@@ -18,6 +18,7 @@ from uuid import UUID
 from pydantic import TypeAdapter
 
 from runlane.bridge.bus.audit import AuditContext
+from runlane.core.config import ModelConfig
 from runlane.db.connection import Pool
 from runlane.db.pagination import PageRequest
 from runlane.inventory.lists.queries import Finding, InventoryFilter, list_findings
@@ -25,7 +26,6 @@ from runlane.knowledge import handlers, service, worker
 from runlane.knowledge.documents import patches, queries
 from runlane.knowledge.exposures import service as exposures
 from runlane.knowledge.feeds.loader import FeedLoader
-from runlane.knowledge.model import ModelConfig
 from runlane.knowledge.session import Session, write_session
 from runlane.work.claims import claim_items
 from runlane.work.completion import complete_items

@@ -28,7 +28,7 @@ from runlane.cli.help import EXAMPLES, SECTIONS
 from runlane.cli.options import parse_options
 from runlane.cli.output import Column, print_rows
 from runlane.core.errors import Conflict, Defect, Forbidden, Invalid, NotFound, Unauthenticated, Unavailable
-from runlane.scanning.tools.records import RecordSeverity
+from runlane.core.severities import RecordSeverity
 from tests.support.cli import run_cli
 from tests.support.paths import ROOT
 

@@ -22,9 +22,9 @@ from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection, Pool
 from runlane.db.tables import integrations, tickets
+from runlane.inventory.findings.conditions import IS_OPEN
 from runlane.inventory.findings.lifecycle import CauseKind, FindingStatus, FixReported
 from runlane.inventory.findings.transitions import apply_causes
-from runlane.inventory.findings.triage import IS_OPEN
 from runlane.inventory.lists.queries import get_finding
 from runlane.registry.scans import rescans
 from runlane.registry.scans.rescans import RetestResult

@@ -30,7 +30,7 @@ from runlane.core.crypto import Keyring
 from runlane.core.errors import NotFound, RunlaneError
 from runlane.db import query, tables
 from runlane.db.connection import Pool
-from runlane.inventory.findings.triage import IS_OPEN
+from runlane.inventory.findings.conditions import IS_OPEN
 from runlane.work import kinds
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.payloads import TicketSync

@@ -317,7 +317,7 @@ ACTIONS: Final = (
 async def test_pages_equal_plain_sql_after_any_changes_and_after_a_rebuild(
     api: ApiHarness, monkeypatch: pytest.MonkeyPatch, steps: list[tuple[str, int]], few_hosts: int
 ) -> None:
-    monkeypatch.setattr("runlane.inventory.lists.host_summaries.FEW_HOSTS", few_hosts)
+    monkeypatch.setattr("runlane.inventory.lists.summary_search.FEW_HOSTS", few_hosts)
     monkeypatch.setattr("runlane.inventory.lists.host_summaries.CHUNK_SIZE", 3)
     async with open_workspace(api) as workspace:
         await workspace.scan(0)

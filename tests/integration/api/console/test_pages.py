@@ -205,7 +205,7 @@ async def test_cve_data_says_when_it_is_missing_failed_or_loaded(
 async def test_search_finds_the_same_among_few_and_many_candidates(
     api: ApiHarness, console: ConsoleClient, monkeypatch: pytest.MonkeyPatch, few_hosts: int
 ) -> None:
-    monkeypatch.setattr("runlane.inventory.lists.host_summaries.FEW_HOSTS", few_hosts)
+    monkeypatch.setattr("runlane.inventory.lists.summary_search.FEW_HOSTS", few_hosts)
     await summaries.apply_changes(api.pool)
 
     for text in ("jetty", "ci.acme", "acme.test:443", "CI.acme.test."):

@@ -6,7 +6,7 @@ import pytest
 
 from runlane.cli.commands.processes import migrate_database
 from runlane.db.connection import Pool
-from runlane.maintenance.migrate import seed_tools
+from runlane.maintenance.built_in_tools import seed_tools
 from runlane.settings import Settings
 from tests.support.api_harness import Caller
 from tests.support.registry.run_harness import RunHarness, graph

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.bridge.events import BusEvent, Envelope
+from runlane.core.severities import RecordSeverity
 from runlane.inventory.statistics.model import EVENT_COUNTERS, CounterKey, count_events, find_affected
-from runlane.scanning.tools.records import RecordSeverity
 
 pytestmark = pytest.mark.ci
 

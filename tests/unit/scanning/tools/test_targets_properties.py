@@ -7,7 +7,8 @@ from hypothesis import strategies as st
 
 from runlane.core.addresses import METADATA, is_allowed
 from runlane.core.errors import Invalid
-from runlane.scanning.tools.targets import MAX_NETWORK_ADDRESSES, TargetKind, parse_target
+from runlane.core.hosts import MAX_NETWORK_ADDRESSES
+from runlane.scanning.tools.targets import TargetKind, parse_target
 
 
 @given(
