@@ -19,6 +19,7 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 UV: Final = shutil.which("uv", path=ROOT / ".tools/uv/bin") or "uv"
 DOCUMENTS: Final = ("CHANGELOG.md", "LICENSE", "SECURITY.md")
 
+_AWS: Final = ("botocore", "jmespath")
 _SCREENSHOTS: Final = ("playwright", "pyee")
 _PERMISSIVE: Final = re.compile(
     r"(Apache([- ]2(\.0)?| Software)|(3-Clause )?BSD|BSD-[23]-Clause|ISC|MIT(-0)?|PSF(-2\.0|L)|Unlicense)"
@@ -56,12 +57,18 @@ def describe_license(package: Distribution) -> str:
 
 def license_rows() -> Iterator[str]:
     """Yield a Markdown table row for each package that the server and its extras install here."""
-    in_image = {pin.name for pin in read_lock("deploy/requirements.lock")}
+    # Of the extras that install a package, the smallest comes last.
+    extras = (
+        {pin.name: "`server`" for pin in read_lock("deploy/requirements.lock")}
+        | dict.fromkeys(_AWS, "`aws`")
+        | dict.fromkeys(_SCREENSHOTS, "`screenshots`")
+        | {pin.name: "" for pin in read_lock("deploy/worker.lock")}
+    )
     for pin in read_lock("requirements.lock"):
         if pin.marker and not pin.marker.evaluate():
             continue
         package = distribution(pin.name)
-        extra = "`screenshots`" if pin.name in _SCREENSHOTS else "" if pin.name in in_image else "`embedded`"
+        extra = extras.get(pin.name, "`embedded`")
         yield f"| {pin.name} | {package.version} | {describe_license(package)} | {extra} |\n"
 
 

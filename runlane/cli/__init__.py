@@ -62,7 +62,7 @@ from runlane.cli.commands import (
 from runlane.cli.errors import CommandError, ExitCode, from_runlane_error
 from runlane.cli.help import RootGroup
 from runlane.cli.output import print_error
-from runlane.cli.packages import check_packages
+from runlane.cli.packages import check_packages, describe_missing_server, lacks_server_extra
 from runlane.core.errors import RunlaneError
 from runlane_sdk.errors import NotConfigured
 
@@ -193,6 +193,11 @@ def main() -> None:
     except CommandError as error:
         print_error(error)
         raise SystemExit(error.exit_code) from None
+    except ModuleNotFoundError as error:
+        if not lacks_server_extra():
+            raise
+        print_error(describe_missing_server(error))
+        raise SystemExit(ExitCode.USAGE) from None
     except NotConfigured as error:
         print_error(CommandError(error.detail, ExitCode.USAGE))
         raise SystemExit(ExitCode.USAGE) from None

@@ -1,5 +1,6 @@
-"""The start-up check that no other project has taken the name of one of Runlane's top-level packages."""
+"""Checks that no other project has replaced one of Runlane's packages, and that the server is installed."""
 
+import re
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
@@ -22,3 +23,25 @@ def check_packages() -> None:
                 "Applications need only runlane-sdk.",
                 ExitCode.USAGE,
             )
+
+
+def lacks_server_extra() -> bool:
+    """Return whether a package of the extra `server` is missing, as it is in an application's worker."""
+    from importlib.metadata import PackageNotFoundError, distribution, requires
+
+    try:
+        for requirement in requires("runlane") or ():
+            if re.search(r"extra == .server.", requirement):
+                distribution(re.split(r"[^\w.-]", requirement)[0])
+    except PackageNotFoundError:
+        return True
+    return False
+
+
+def describe_missing_server(error: ModuleNotFoundError) -> CommandError:
+    return CommandError(
+        f"This command needs Runlane's extra `server`, which is not installed (no module {error.name!r}). "
+        "Without it, Runlane runs only an application's worker: `runlane worker queue --app MODULE`. "
+        "To add it, install Runlane's wheel as 'runlane-VERSION-py3-none-any.whl[server]'.",
+        ExitCode.USAGE,
+    )

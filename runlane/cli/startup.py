@@ -9,6 +9,7 @@ import os
 import ssl
 from collections.abc import Awaitable, Collection
 from contextlib import suppress
+from importlib.util import find_spec
 from typing import Final
 
 from runlane.cli.errors import Cause, CommandError, ExitCode
@@ -56,7 +57,8 @@ def check_values(settings: Settings, required: Collection[str]) -> None:
         from runlane.workspaces.api_keys import check_pepper
 
         check_pepper(settings.key_pepper.get_secret_value())
-    if settings.secret_key_texts:
+    # An application's worker neither uses the keys nor installs their library.
+    if settings.secret_key_texts and find_spec("cryptography"):
         from runlane.core.crypto import Keyring
 
         Keyring.from_passphrases(settings.secret_key_texts)

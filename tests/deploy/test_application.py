@@ -147,6 +147,16 @@ def test_own_image_runs_through_a_deploy_and_a_rollback(project: Project) -> Non
     assert project.list_server_starts() == servers
 
 
+def test_workers_layer_is_small_and_survives_a_change_to_the_application(project: Project) -> None:
+    def list_layers(image: str) -> list[str]:
+        return project.site.run("docker", "history", "--no-trunc", "--human=false", image).splitlines()
+
+    [layer] = [line for line in list_layers("shop:v1") if "--no-compile" in line]
+
+    assert layer.split()[0] in [line.split()[0] for line in list_layers("shop:v2")]
+    assert 50_000_000 < int(layer.split()[-1]) <= 100_000_000
+
+
 def test_web_server_starts_a_run_with_its_key_and_the_authority(project: Project) -> None:
     key = re.findall(r"rl_\S+", project.run(*read_blocks("Connect your web server")))[-1]
 

@@ -68,6 +68,42 @@ kill $! && wait $!
 (cd readme && ../.venv/bin/python -m pytest -q test_tasks.py)
 runlane sign-in > link.txt
 """
+MAX_WORKER_BYTES = 100_000_000
+SMALL_APPLICATION = """
+from runlane_sdk import Client, Workflow, task
+
+audit = Workflow("audit")
+
+@task
+def double(number: int) -> int:
+    return 2 * number
+
+@audit.step
+def name() -> str:
+    return "shop.example.test"
+
+@audit.step
+def found(name: str) -> list[int]:
+    client = Client()
+    lists = client.hosts(search=name), client.services(port=80), client.findings(severity="high")
+    return [len(list(each)) for each in lists]
+"""
+CALL_SMALL_APPLICATION = """
+import time
+from runlane_sdk import Client
+from shop import audit, double, found
+
+while "audit" not in [each["name"] for each in Client().get("/v1/definitions")["items"]]:
+    time.sleep(0.2)
+print(double.enqueue(21).result(timeout=120), audit.start().result(found, 120))
+"""
+RUN_SMALL_WORKER = """
+runlane up --detach --no-feeds
+OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:9 OTEL_EXPORTER_OTLP_TIMEOUT=1 RUNLANE_METRICS_PORT={port} \\
+  small/bin/runlane worker queue --app shop --python small/bin/python &
+timeout 180 small/bin/python call.py    # Prints: 42 [0, 0, 0]
+small/bin/runlane admin serve api 2>&1 || true    # Prints: needs Runlane's extra `server`
+"""
 
 
 def read_steps(page: str) -> list[str]:
@@ -144,6 +180,22 @@ def test_installation_has_the_locked_versions(release: Path) -> None:
     locked = {(pin.name, str(pin.specifier).removeprefix("==")) for pin in read_lock("requirements.lock")}
 
     assert {name for name, _ in installed - locked} - {"pip", "setuptools"} == {"runlane", "runlane-sdk"}
+
+
+def test_worker_without_the_server_is_small_and_runs_an_application(release: Path, tmp_path: Path) -> None:
+    write_files(tmp_path, {"shop.py": SMALL_APPLICATION, "call.py": CALL_SMALL_APPLICATION})
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    install = f"""
+python -m venv --without-pip small
+UV_SYSTEM_CERTS=true "{UV}" pip install --python small -c dist/constraints.txt dist/*.whl
+du --summarize --bytes small >size.txt
+"""
+    stop = "kill $! && wait $!\nrunlane down\n"
+
+    run_tutorial([install, RUN_SMALL_WORKER.format(port=port), stop], tmp_path, release)
+
+    assert int((tmp_path / "size.txt").read_text().split()[0]) <= MAX_WORKER_BYTES
 
 
 def test_demo_runs_in_another_application_without_a_browser(release: Path, tmp_path: Path) -> None:

@@ -10,8 +10,8 @@ import httpx2
 import pytest
 import pytest_asyncio
 
+from runlane.core.config import ModelConfig
 from runlane.db.connection import Pool
-from runlane.knowledge.model import ModelConfig
 from runlane.processes.queue_worker import build_functions
 from runlane.settings import Settings
 from tests.support.factories import insert_workspace

@@ -26,7 +26,7 @@ USED_PRIVATELY = {"asyncpg", "docker", "sqlalchemy", "typer"}
 def read_requirements(folder: Path) -> list[Requirement]:
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
     lists = [project["dependencies"], *project["optional-dependencies"].values()]
-    return [Requirement(line) for lines in lists for line in lines]
+    return [Requirement(line) for lines in lists for line in lines if not line.startswith("runlane[")]
 
 
 @cache
