@@ -15,8 +15,9 @@ NAMES: Final = ("everywhere", "production", "staging")
 _PASSWORD: Final = "only-for-tests"
 
 CREATE_ROLES: Final = "SET scram_iterations = 1;" + "".join(
-    f"""CREATE ROLE runlane_worker_{name} LOGIN PASSWORD '{_PASSWORD}' IN ROLE runlane_worker ADMIN runlane;
-    REVOKE INHERIT OPTION FOR runlane_worker_{name} FROM runlane;"""
+    f"""CREATE ROLE runlane_worker_{name} LOGIN PASSWORD '{_PASSWORD}';
+    GRANT runlane_worker TO runlane_worker_{name} WITH SET FALSE;
+    GRANT runlane_worker_{name} TO runlane WITH ADMIN TRUE, INHERIT FALSE;"""
     for name in NAMES
 )
 """Roles belong to the cluster, so the session creates them once. A test only gives them workspaces."""
