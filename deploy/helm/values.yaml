@@ -19,7 +19,8 @@ caConfigMap: ""
 # An existing service account for the processes that use S3, if it has no access key.
 s3ServiceAccount: ""
 
-# Environment of all processes except scan workers. .env.example lists the settings.
+# Environment of all processes except scan workers. .env.example lists the settings. Applications get only a worker's
+# settings from env, and nothing from envFrom.
 env:
   RUNLANE_TEMPORAL_ADDRESS: ""
   # The chart does not serve Temporal's UI. If you do, operators get a link to it on each run's page.
@@ -56,6 +57,14 @@ networkPolicy:
     # Public IPv4 ranges to keep them from: those of your nodes, pods, Services and servers, if they have any.
     except: []
     # Other egress rules.
+    egress: []
+  # Applications' pods reach DNS, the API, public IPv4 addresses, and the following. Keep them from Temporal.
+  applications:
+    # The egress rule for PostgreSQL and its pooler. Add `to`, or these ports are open at any address.
+    database: {ports: [{port: 5432}, {port: 6432}]}
+    # As for scan pods.
+    networks: []
+    except: []
     egress: []
 
 # Defaults for all pods. The same key under migrate, feeds or a process replaces the default; podSecurityContext adds to it.
@@ -112,6 +121,7 @@ processes:
     replicas: 1
     args: [admin, serve, results]
     secrets: [database_system_url, database_direct_url, temporal_api_key, secret_keys, s3_access_key, s3_secret_key]
+  # Runs Runlane's own tasks. Yours belong under applications.
   queue:
     replicas: 1
     args: [worker, queue]
@@ -126,4 +136,11 @@ processes:
 
 # Queue workers in your applications' own images, which run the image's command. See docs/guides/production.md.
 # Each entry needs an image, and accepts the keys of a process, as in shop-v1: {image: "shop:v1", replicas: 2}.
+# It also accepts these, which docs/operations/kubernetes.md explains:
+#   workspaces      The names of the workspaces that it serves. Required if there are several,
+#   allWorkspaces   unless this is true.
+#   credential      A name under which several entries share one database role. Defaults to the entry's name.
+#   secretName      Your own Secret with runlane_database_worker_url, instead of a generated one.
+#   egress          Egress rules for this entry alone.
+#   systemRole      Whether it gets the secrets of processes.queue instead of a credential, as images of 0.3.0 need.
 applications: {}

@@ -58,6 +58,12 @@ processes:
   gateway: {{serviceAnnotations: {{traefik.ingress.kubernetes.io/service.serversscheme: h2c}}}}
   scan: {{env: {{RUNLANE_TEMPLATE_UPDATE_HOURS: 0}}, nodeSelector: {{kubernetes.io/hostname: node}}}}
 """
+APPLICATION = f"""
+FROM runlane:{VERSION}
+USER root
+RUN mkdir /app && printf 'from runlane_sdk import task\\n@task\\ndef greet() -> None: ...' >/app/shop.py
+CMD ["worker", "queue", "--app", "shop", "--app-dir", "/app"]
+"""
 GATEWAY = """
 apiVersion: gateway.networking.k8s.io/v1
 kind: GatewayClass
@@ -151,6 +157,23 @@ def test_deleting_a_scan_pod_loses_no_result(cluster: Cluster, grace_s: int, net
         cluster.kubectl("delete", "pods", SCAN_PODS, f"--grace-period={grace_s}")
 
 
+def test_application_gets_a_credential_that_can_be_rotated(cluster: Cluster) -> None:
+    def read_url() -> str:
+        return _exec(cluster, "app-shop", "cat", "/etc/runlane/secrets/runlane_database_worker_url")
+
+    _upgrade(cluster, "--set=applications.shop.image=shop:v1")
+    first = read_url()
+    cluster.kubectl("delete", "secret", "runlane-worker-shop")
+    _upgrade(cluster, "--set=applications.shop.workspaces={default}")
+
+    wait_until(lambda: "Terminating" not in cluster.kubectl("get", "pods"))
+    item = _call(cluster, "work", "enqueue", "shop.greet")
+    wait_until(lambda: _call(cluster, "work", "show", item["id"])["status"] == "done", 90)
+    assert first.startswith("postgresql://runlane_worker_app_shop:")
+    assert read_url() != first
+    assert _exec(cluster, "app-shop", "ls", "/etc/runlane/secrets") == "runlane_database_worker_url"
+
+
 def test_upgrade_migrates_and_keeps_the_findings(cluster: Cluster) -> None:
     findings = _call(cluster, "finding", "list")
 
@@ -220,7 +243,8 @@ def _build_images(source: Installation) -> list[str]:
         )
     pause = f'FROM {names[0]}\nUSER 65535\nWORKDIR /\nENTRYPOINT ["sh", "-c", "sleep infinity & wait"]'
     source.engine.run("docker", "build", f"--tag={PAUSE_IMAGE}", "-", stdin=pause)
-    return [*names, PAUSE_IMAGE]
+    source.engine.run("docker", "build", "--tag=shop:v1", "-", stdin=APPLICATION)
+    return [*names, PAUSE_IMAGE, "shop:v1"]
 
 
 def _create_secrets(cluster: Cluster, secrets: Path) -> None:

@@ -1,11 +1,12 @@
 {{/* Runlane's processes, and one named app-NAME for each application. Takes the chart's context. */}}
 {{- define "runlane.processes" -}}
 {{- $all := deepCopy .Values.processes -}}
+{{- if or .Values.env.RUNLANE_WORK_APPS ($all.queue.env | default dict).RUNLANE_WORK_APPS -}}
+{{- fail "processes.queue runs only Runlane's own tasks. Move RUNLANE_WORK_APPS and your image to an entry under applications." -}}
+{{- end -}}
 {{- range $name, $application := .Values.applications -}}
 {{- if $application -}}
-{{- $process := dict "replicas" 1 "args" list "secrets" $.Values.processes.queue.secrets -}}
-{{- range $key, $value := $application }}{{ $_ := set $process $key $value }}{{ end -}}
-{{- $_ := set $all (printf "app-%s" $name) $process -}}
+{{- $_ := set $all (printf "app-%s" $name) (include "runlane.application" (dict "root" $ "name" $name "application" $application) | fromJson) -}}
 {{- end -}}
 {{- end -}}
 {{ toJson $all }}
@@ -66,10 +67,18 @@ RUNLANE_GATEWAY_PUBLIC_ADDRESS: https://{{ $values.routes.grpcHost | default $va
 {{- $options := include "runlane.options" . | fromJson -}}
 {{- $isScan := eq .name "scan" -}}
 {{- $isJob := not (hasKey (include "runlane.processes" .root | fromJson) .name) -}}
-{{- $env := mergeOverwrite (include "runlane.env" . | fromYaml) (ternary dict $values.env $isScan) (.process.env | default dict) -}}
+{{- $isTrusted := not (or $isScan .process.credential) -}}
+{{- $shared := ternary $values.env dict $isTrusted -}}
+{{- if .process.credential }}{{ $shared = include "runlane.workerEnv" .root | fromJson }}{{ end -}}
+{{- $env := mergeOverwrite (include "runlane.env" . | fromYaml) $shared (.process.env | default dict) -}}
+{{- $annotations := $options.podAnnotations | default dict -}}
+{{- if .process.isSecretGenerated -}}
+{{- /* Replaces the pods when the password changes. */ -}}
+{{- $_ := set $annotations "runlane/credential-checksum" (include "runlane.workerUrls" . | sha256sum) -}}
+{{- end -}}
 metadata:
   labels: {{ merge (include "runlane.labels" . | fromYaml) ($options.podLabels | default dict) | toJson }}
-  annotations: {{ toJson ($options.podAnnotations | default dict) }}
+  annotations: {{ toJson $annotations }}
 spec:
   restartPolicy: {{ ternary "Never" "Always" $isJob }}
   {{- range $key := list "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" "priorityClassName" "runtimeClassName" "imagePullSecrets" }}
@@ -91,7 +100,7 @@ spec:
     - name: {{ .name }}
       image: {{ or .process.image (include "runlane.image" .) | quote }}
       imagePullPolicy: {{ $values.image.pullPolicy }}
-      {{- with concat (ternary list ($values.envFrom | default list) $isScan) (.process.envFrom | default list) }}
+      {{- with concat (ternary ($values.envFrom | default list) list $isTrusted) (.process.envFrom | default list) }}
       envFrom: {{ toJson . }}
       {{- end }}
       args: {{ toJson .process.args }}
@@ -99,6 +108,9 @@ spec:
         {{- range $name, $value := $env }}
         {{- /* Without toJson, large numbers would be written with an exponent. */}}
         - {name: {{ $name }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}}
+        {{- end }}
+        {{- with .process.workerSecretName }}
+        - {name: RUNLANE_DATABASE_WORKER_URL, valueFrom: {secretKeyRef: {name: {{ . }}, key: runlane_database_worker_url}}}
         {{- end }}
       resources: {{ toJson $options.resources }}
       securityContext:
@@ -127,7 +139,7 @@ spec:
     - {name: state, emptyDir: {}}
     - name: secrets
       secret:
-        secretName: {{ $values.secretName }}
+        secretName: {{ $options.secretName }}
         # A process names any missing setting that it needs.
         optional: true
         items:

@@ -1,11 +1,18 @@
 """The Helm chart, the release workflow and the systemd unit, checked with their own tools."""
 
 import asyncio
+import json
 import os
+import re
 import subprocess
 import sys
+from base64 import b64decode, b64encode
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from ipaddress import ip_address, ip_network
 from pathlib import Path
+from threading import Thread
 from typing import Any
 
 import pytest
@@ -27,6 +34,7 @@ HELM = conda.PackageSet(("kubernetes-helm=4",), "20 MB download")
 LINTERS = conda.PackageSet(("actionlint", "shellcheck"), "10 MB download")
 ENV = {"RUNLANE_TEMPORAL_ADDRESS": "temporal:7233", "RUNLANE_S3_ENDPOINT": "https://s3.test"}
 MINIMAL: dict[str, object] = {"image": {"registry": "r.test/a/"}, "host": "runlane.test", "env": ENV}
+SHOP: dict[str, object] = {"applications": {"shop": {"image": "shop:1"}}}
 FULL = MINIMAL | {
     "env": {**ENV, "RUNLANE_LLM_DAILY_TOKENS": 5_000_000, "RUNLANE_TEMPLATE_UPDATE_HOURS": 0},
     "envFrom": [{"secretRef": {"name": "server"}}],
@@ -55,8 +63,8 @@ async def helm() -> Path:
     return conda.prefix(HELM, os.environ) / "bin/helm"
 
 
-def render(helm: Path, values: dict[str, object]) -> str:
-    argv = [str(helm), "template", "runlane", "deploy/helm", "--values", "-"]
+def render(helm: Path, values: dict[str, object], *options: str) -> str:
+    argv = [str(helm), "template", "runlane", "deploy/helm", "--values", "-", *options]
     result = subprocess.run(argv, cwd=ROOT, input=yaml.safe_dump(values), capture_output=True, text=True)
     if result.returncode:
         raise ValueError(result.stderr)
@@ -96,22 +104,224 @@ def test_chart_names_a_missing_value(helm: Path, missing: str) -> None:
         render(helm, {name: value for name, value in MINIMAL.items() if name != missing})
 
 
+@contextmanager
+def serve_cluster(*objects: dict[str, Any]) -> Iterator[list[str]]:
+    """Serve as much of Kubernetes' API as the chart's `lookup` needs, and yield Helm's options for it."""
+    groups = {"v1": "/api/v1", "apps/v1": "/apis/apps/v1", "batch/v1": "/apis/batch/v1"}
+    groups["networking.k8s.io/v1"] = "/apis/networking.k8s.io/v1"
+    kinds = {"v1": ["Secret", "Service"], "apps/v1": ["Deployment"], "batch/v1": ["Job"]}
+    pages: dict[str, object] = {
+        "/version": {"major": "1", "minor": "35", "gitVersion": "v1.35.0"},
+        "/api": {"versions": ["v1"]},
+        "/apis": {
+            "groups": [
+                {"name": each.partition("/")[0], "versions": [{"groupVersion": each, "version": "v1"}]}
+                for each in groups
+                if "/" in each
+            ]
+        },
+    }
+    for group, path in groups.items():
+        resources = [
+            {"name": f"{kind.lower()}s", "kind": kind, "namespaced": True}
+            for kind in kinds.get(group, ["Ingress", "NetworkPolicy"])
+        ]
+        pages[path] = {"groupVersion": group, "resources": resources}
+    for each in objects:
+        collection = f"{groups[each['apiVersion']]}/namespaces/default/{each['kind'].lower()}s"
+        pages[f"{collection}/{each['metadata']['name']}"] = each
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            page = pages.get(self.path.partition("?")[0])
+            self.send_response(200 if page else 404)
+            self.send_header("Content-Type", "application/json" if page else "text/plain")
+            self.end_headers()
+            self.wfile.write(json.dumps(page).encode())
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        Thread(target=server.serve_forever, args=[0.01]).start()
+        address = f"--kube-apiserver=http://127.0.0.1:{server.server_port}"
+        try:
+            yield [
+                address,
+                "--dry-run=server",
+                "--disable-openapi-validation",
+                "--is-upgrade",
+                "--take-ownership",
+            ]
+        finally:
+            server.shutdown()
+
+
+def build_secret(**values: str) -> dict[str, Any]:
+    data = {f"runlane_{name}": b64encode(value.encode()).decode() for name, value in values.items()}
+    return {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "runlane"}, "data": data}
+
+
+SERVER_SECRET = build_secret(
+    database_system_url="postgres://runlane_system:hunter2@pooler:6432/runlane?sslmode=require\n",
+    database_direct_url="postgres://runlane_system:hunter2@db/runlane",
+)
+
+
+def render_in_cluster(helm: Path, values: dict[str, object], *objects: dict[str, Any]) -> dict[str, Any]:
+    """Return the resources by `KIND/NAME`. Later `objects` replace earlier ones and Runlane's Secret."""
+    with serve_cluster(SERVER_SECRET, *objects) as options:
+        resources = yaml.safe_load_all(render(helm, MINIMAL | values, *options))
+    return {f"{each['kind']}/{each['metadata']['name']}": each for each in resources}
+
+
+def read_urls(secret: dict[str, Any]) -> dict[str, str]:
+    return {name: b64decode(value).decode() for name, value in secret["data"].items()}
+
+
+def get_pod(resource: dict[str, Any]) -> dict[str, Any]:
+    return dict(resource["spec"]["template"]["spec"])
+
+
 def test_application_gets_its_own_deployment_and_changes_no_other(helm: Path) -> None:
     from kubernetes_validate import validate
 
-    before = list(yaml.safe_load_all(render(helm, MINIMAL)))
-    after = list(yaml.safe_load_all(render(helm, MINIMAL | {"applications": {"shop": {"image": "shop:1"}}})))
+    before = render_in_cluster(helm, {})
+    after = render_in_cluster(helm, SHOP)
 
-    added = {each["kind"]: each for each in after if each not in before}
-    assert [each for each in before if each not in after] == []
-    assert added.keys() == {"Deployment", "NetworkPolicy"}
-    validate(added["Deployment"], "1.35", strict=True)
-    pod = added["Deployment"]["spec"]["template"]["spec"]
+    assert {name: after[name] for name in before} == before
+    assert after.keys() - before.keys() == {
+        *("Deployment/runlane-app-shop", "NetworkPolicy/runlane-app-shop"),
+        *("Secret/runlane-worker-shop", "Job/runlane-credential-shop"),
+    }
+    for resource in after.values():
+        validate(resource, "1.35", strict=True)
+    pod = get_pod(after["Deployment/runlane-app-shop"])
     (container,) = pod["containers"]
     assert (container["image"], container["args"], pod["restartPolicy"]) == ("shop:1", [], "Always")
-    assert list_secrets(pod) >= set(REQUIRED_SETTINGS["queue"])
     with pytest.raises(ValueError, match="image"):
         render(helm, MINIMAL | {"applications": {"shop": {"replicas": 1}}})
+
+
+def test_application_gets_a_credential_and_no_secret_of_the_server(helm: Path) -> None:
+    secrets = ("RUNLANE_LLM_API_KEY", "OTEL_EXPORTER_OTLP_HEADERS", "AWS_SECRET_ACCESS_KEY")
+    env = {
+        **ENV,
+        **dict.fromkeys(secrets, "hunter2"),
+        "HTTPS_PROXY": "http://a:hunter2@p",
+        "RUNLANE_WORK_SLOTS": 3,
+    }
+
+    resources = render_in_cluster(helm, FULL | SHOP | {"env": env})
+
+    pod = get_pod(resources["Deployment/runlane-app-shop"])
+    (container,) = pod["containers"]
+    urls = read_urls(resources["Secret/runlane-worker-shop"])
+    login = re.findall(r"//(runlane_worker_app_shop:\w{48})@", urls["runlane_database_worker_url"])[0]
+    assert urls == {
+        "runlane_database_worker_url": f"postgresql://{login}@pooler:6432/runlane?sslmode=require",
+        "runlane_database_direct_url": f"postgresql://{login}@db/runlane",
+    }
+    assert [each["secret"]["secretName"] for each in pod["volumes"] if "secret" in each] == [
+        "runlane-worker-shop"
+    ]
+    assert {"name": "RUNLANE_WORK_SLOTS", "value": "3"} in container["env"]
+    assert "hunter2" not in str(pod)
+    assert "envFrom" not in container
+    assert "serviceAccountName" not in pod
+
+
+def test_password_is_kept_until_its_secret_is_deleted(helm: Path) -> None:
+    names = ("Secret/runlane-worker-shop", "Deployment/runlane-app-shop")
+    first = render_in_cluster(helm, SHOP)
+
+    kept = render_in_cluster(helm, SHOP, *(first[name] for name in names))
+    rotated = render_in_cluster(helm, SHOP, first[names[1]])
+
+    assert kept == first
+    assert {name for name in first if rotated[name] != first[name]} == set(names)
+
+
+def test_credentials_follow_the_migration_and_name_their_workspaces(helm: Path) -> None:
+    production = {"image": "shop:1", "credential": "production", "workspaces": ["eu", "us"]}
+    applications = {"v1": production, "v2": production, "a" * 50: {"image": "shop:1", "allWorkspaces": True}}
+
+    resources = render_in_cluster(helm, {"applications": applications})
+
+    jobs = {name: each for name, each in resources.items() if name.startswith("Job/runlane-credential")}
+    assert sorted(get_pod(each)["containers"][0]["args"][3:] for each in jobs.values()) == [
+        ["--all-workspaces"],
+        ["--workspace=eu", "--workspace=us"],
+    ]
+    assert max(len(each["metadata"]["name"]) for each in jobs.values()) == 63
+    assert {each["metadata"]["annotations"]["helm.sh/hook-weight"] for each in jobs.values()} == {"2"}
+    long_url = read_urls(resources[f"Secret/runlane-worker-{'a' * 50}"])["runlane_database_worker_url"]
+    assert re.match(r"postgresql://runlane_worker_\w{40}:", long_url)
+
+
+def test_own_secret_needs_no_cluster(helm: Path) -> None:
+    values = MINIMAL | {"applications": {"shop": {"image": "shop:1", "secretName": "ours"}}}
+
+    job = list_specs(helm, values, "Job")["runlane-credential-shop"]["template"]["spec"]
+
+    assert job["containers"][0]["env"][-1]["valueFrom"]["secretKeyRef"]["name"] == "ours"
+    assert "kind: Secret" not in render(helm, values)
+    with pytest.raises(ValueError, match=r"Set applications\.shop\.secretName"):
+        render(helm, MINIMAL | SHOP)
+
+
+def test_no_url_is_derived_from_one_with_a_password_among_its_parameters(helm: Path) -> None:
+    secret = build_secret(database_system_url="postgres://db/runlane?user=runlane_system&password=hunter2")
+
+    with pytest.raises(ValueError, match="credentials among its parameters"):
+        render_in_cluster(helm, SHOP, secret)
+
+
+def test_running_application_keeps_the_system_role_until_its_image_changes(helm: Path) -> None:
+    name = "Deployment/runlane-app-shop"
+    old = render_in_cluster(helm, {"applications": {"shop": {"image": "shop:1", "systemRole": True}}})
+
+    same = render_in_cluster(helm, SHOP, old[name])
+    rebuilt = render_in_cluster(helm, {"applications": {"shop": {"image": "shop:2"}}}, old[name])
+
+    assert same == old
+    assert {"database_system_url", "secret_keys"} <= list_secrets(get_pod(old[name]))
+    assert old["NetworkPolicy/runlane-app-shop"]["spec"]["policyTypes"] == ["Ingress"]
+    assert list_secrets(get_pod(rebuilt[name])) == {"database_worker_url", "database_direct_url"}
+
+
+@pytest.mark.parametrize(
+    ("application", "message"),
+    [
+        ({"workspaces": ["a"], "allWorkspaces": True}, "either workspaces or allWorkspaces"),
+        ({"workspaces": ["a"], "systemRole": True}, "cannot be limited"),
+        ({"workspaces": ["a"], "credential": "other"}, "need the same workspaces"),
+        ({"secrets": ["secret_keys"]}, "Remove applications.shop.secrets"),
+        ({"secretName": "runlane"}, "a Secret of its own"),
+    ],
+)
+def test_chart_refuses_an_unclear_credential(
+    helm: Path, application: dict[str, object], message: str
+) -> None:
+    applications = {"other": {"image": "other:1"}, "shop": {"image": "shop:1", **application}}
+
+    with pytest.raises(ValueError, match=message):
+        render_in_cluster(helm, {"applications": applications})
+
+
+def test_runlanes_own_worker_takes_no_application(helm: Path) -> None:
+    with pytest.raises(ValueError, match="an entry under applications"):
+        render(helm, MINIMAL | {"processes": {"queue": {"env": {"RUNLANE_WORK_APPS": "shop"}}}})
+
+
+def test_application_reaches_no_private_server_but_postgresql_and_the_api(helm: Path) -> None:
+    own = {"ports": [{"port": 8080}]}
+    resources = render_in_cluster(
+        helm, FULL | {"applications": {"shop": {"image": "shop:1", "egress": [own]}}}
+    )
+
+    rules = resources["NetworkPolicy/runlane-app-shop"]["spec"]["egress"]
+
+    [[public]] = [rule["to"] for rule in rules if "ports" not in rule]
+    assert {each["port"] for rule in rules for each in rule.get("ports", ())} == {53, 5432, 6432, 8080, 8300}
+    assert {"10.0.0.0/8", "169.254.0.0/16"} <= set(public["ipBlock"]["except"])
 
 
 def test_each_process_gets_usable_settings(pods: dict[str, Any], tmp_path: Path) -> None:
@@ -135,7 +345,10 @@ def test_each_process_gets_usable_settings(pods: dict[str, Any], tmp_path: Path)
 def test_every_secret_is_mounted_but_scan_workers_get_only_their_own(pods: dict[str, Any]) -> None:
     secrets = {name for name, field in Settings.model_fields.items() if field.annotation is SecretStr}
 
-    assert secrets.difference(*map(list_secrets, pods.values())) == {"worker_invitation"}
+    assert secrets.difference(*map(list_secrets, pods.values())) == {
+        "worker_invitation",
+        "database_worker_url",
+    }
     assert list_secrets(pods["scan"]) == {"worker_enrollment_key"}
     assert "serviceAccountName" not in pods["scan"]
     assert [name for name, pod in pods.items() if "database_url" in list_secrets(pod)] == ["migrate"]
