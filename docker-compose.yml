@@ -95,6 +95,7 @@ services:
       - postgres-data:/var/lib/postgresql
       - ./deploy/postgres-init.sh:/docker-entrypoint-initdb.d/10-runlane.sh:ro,z
       - ./runlane/local/embedded/postgres-init.sql:/opt/runlane/postgres-init.sql:ro,z
+    networks: [servers, applications]
     shm_size: 256mb
     stop_signal: SIGINT
     healthcheck:
@@ -280,7 +281,7 @@ services:
       RUNLANE_API_TRUSTED_PROXIES: ${RUNLANE_API_TRUSTED_PROXIES:-${PROXY_SUBNET:-10.213.47.0/28}}
       RUNLANE_PUBLIC_CA_FILE: /run/secrets/ca.pem
       RUNLANE_TEMPORAL_UI_URL: ${RUNLANE_TEMPORAL_UI_URL:-http://localhost:${OPERATOR_PORT:-8233}}
-      # The metrics port does not authenticate. This name binds it to a network that scan workers cannot reach.
+      # The metrics port does not authenticate. This name binds it to a network without scan workers and applications.
       RUNLANE_METRICS_HOST: api-metrics
     secrets:
       - ca.pem
@@ -292,7 +293,7 @@ services:
       - runlane_redis_url
       - runlane_s3_access_key
       - runlane_s3_secret_key
-    networks: {servers: {aliases: [api-metrics]}, scan: {}, proxy: {}}
+    networks: {servers: {aliases: [api-metrics]}, scan: {}, proxy: {}, applications: {}}
 
   # Scan workers reach Temporal only through the gateway, which limits them to their own tasks.
   gateway:
@@ -323,10 +324,13 @@ services:
     # Needs outbound access to deliver to integrations.
     networks: [servers, outside]
 
+  # Runs Runlane's own tasks, such as loading advisories.
   worker-queue:
     <<: *server-process
-    image: runlane-tasks:${RUNLANE_TAG:-}
     command: [worker, queue]
+    environment:
+      <<: *environment
+      RUNLANE_WORK_APPS: ""
     deploy:
       replicas: ${QUEUE_WORKERS:-1}
     secrets: [runlane_database_system_url, runlane_secret_keys, runlane_llm_api_key]
@@ -336,6 +340,33 @@ services:
     networks: [servers, outside]
     # Longer than the drain timeout.
     stop_grace_period: 60s
+
+  # Runs your code in deploy/tasks. Like the workers of deploy/app.sh, it gets one credential and no shared files, and
+  # reaches no server except PostgreSQL and the API.
+  worker-tasks:
+    <<: *process
+    image: runlane-tasks:${RUNLANE_TAG:-}
+    command: [worker, queue]
+    deploy:
+      # 0 unless .env names modules.
+      replicas: 0${RUNLANE_WORK_APPS:+${QUEUE_WORKERS:-1}}
+    labels: *configured
+    # The scripts copy it from .env, without the settings of Runlane's other processes.
+    env_file: [deploy/secrets/tasks.env]
+    environment:
+      RUNLANE_API_URL: http://api:8300
+      RUNLANE_CA_FILE: ${RUNLANE_CA_FILE:+/run/secrets/worker_ca.pem}
+      RUNLANE_METRICS_HOST: 127.0.0.1
+      RUNLANE_METRICS_PORT: "9464"
+      # Never contacted. It tells the worker that Temporal does the queue's housekeeping.
+      RUNLANE_TEMPORAL_ADDRESS: temporal:7233
+    secrets: [runlane_database_worker_url, worker_ca.pem]
+    volumes: ["tasks-state:/var/lib/runlane"]
+    networks: [applications, tasks-outside]
+    stop_grace_period: 60s
+    depends_on:
+      api:
+        condition: service_healthy
 
   # Contacts untrusted hosts, so it is isolated from the backing servers and sees only its own settings.
   worker-scan:
@@ -416,8 +447,11 @@ services:
 networks:
   servers:
     internal: true
+  applications:
+    internal: true
   published: {}
   outside: {}
+  tasks-outside: {}
   scan: {}
   # The API trusts forwarding headers from this range.
   proxy:
@@ -429,6 +463,7 @@ volumes:
   valkey-data: {}
   s3-data: {}
   queue-state: {}
+  tasks-state: {}
   scan-state: {}
   prometheus-data: {}
 
@@ -444,6 +479,7 @@ secrets:
   runlane_database_url: {file: ./deploy/secrets/runlane_database_url}
   runlane_database_api_url: {file: ./deploy/secrets/runlane_database_api_url}
   runlane_database_system_url: {file: ./deploy/secrets/runlane_database_system_url}
+  runlane_database_worker_url: {file: ./deploy/secrets/runlane_database_worker_url}
   runlane_key_pepper: {file: ./deploy/secrets/runlane_key_pepper}
   runlane_secret_keys: {file: ./deploy/secrets/runlane_secret_keys}
   runlane_redis_url: {file: ./deploy/secrets/runlane_redis_url}
@@ -454,5 +490,6 @@ secrets:
   runlane_llm_api_key: {file: ./deploy/secrets/runlane_llm_api_key}
   cli.json: {file: ./deploy/secrets/cli.json}
   ca.pem: {file: ./deploy/secrets/ca.pem}
+  worker_ca.pem: {file: ./deploy/secrets/worker_ca.pem}
   tls.crt: {file: ./deploy/secrets/tls.crt}
   tls.key: {file: ./deploy/secrets/tls.key}

@@ -1,5 +1,8 @@
 # The queue workers of one application image, for deploy/app.sh. Each image is a Compose project of its own, so that
 # deploying it touches neither Runlane's servers nor the workers of other releases.
+#
+# A step can use whatever its container holds. The container therefore gets one credential and no shared volume, and
+# reaches no server except PostgreSQL and the API. The service worker-tasks in docker-compose.yml is its counterpart.
 
 services:
   worker:
@@ -8,9 +11,10 @@ services:
       replicas: ${APP_WORKERS}
     labels:
       runlane.app-of: ${INSTALLATION}
+      runlane.credential: ${APP_CREDENTIAL}
+      runlane.workspaces: ${APP_WORKSPACES}
     restart: unless-stopped
     init: true
-    # The owner of the volume queue-state.
     user: "10001:10001"
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
@@ -23,17 +27,17 @@ services:
     environment:
       HOME: /tmp
       RUNLANE_API_URL: http://api:8300
+      RUNLANE_CA_FILE: ${RUNLANE_CA_FILE:+/run/secrets/worker_ca.pem}
       RUNLANE_LOG_FORMAT: ${RUNLANE_LOG_FORMAT:-json}
       RUNLANE_METRICS_HOST: 127.0.0.1
       RUNLANE_METRICS_PORT: "9464"
-      RUNLANE_S3_ENDPOINT: http://s3:8333
       RUNLANE_SECRETS_DIR: /run/secrets
-      RUNLANE_STATE_DIR: /var/lib/runlane
+      # Survives a restart, so that the worker recovers the items of the crashed one at once.
+      RUNLANE_STATE_DIR: /tmp/runlane
+      # Never contacted. It tells the worker that Temporal does the queue's housekeeping.
       RUNLANE_TEMPORAL_ADDRESS: temporal:7233
-    # Like every queue worker, it also runs Runlane's own tasks.
-    secrets: [runlane_database_system_url, runlane_secret_keys, runlane_llm_api_key]
-    volumes: ["./deploy/files:/etc/runlane:ro,z", "queue-state:/var/lib/runlane"]
-    networks: [servers, outside]
+    secrets: [runlane_database_worker_url, worker_ca.pem]
+    networks: [applications, outside]
     extra_hosts: ["host.docker.internal:host-gateway"]
     healthcheck:
       test:
@@ -50,13 +54,10 @@ services:
       start_period: 180s
 
 networks:
-  servers: {name: "${INSTALLATION}_servers", external: true}
-  outside: {name: "${INSTALLATION}_outside", external: true}
-
-volumes:
-  queue-state: {name: "${INSTALLATION}_queue-state", external: true}
+  applications: {name: "${INSTALLATION}_applications", external: true}
+  # Not the installation's network of that name, on which Runlane's own workers serve their metrics.
+  outside: {}
 
 secrets:
-  runlane_database_system_url: {file: ./deploy/secrets/runlane_database_system_url}
-  runlane_secret_keys: {file: ./deploy/secrets/runlane_secret_keys}
-  runlane_llm_api_key: {file: ./deploy/secrets/runlane_llm_api_key}
+  runlane_database_worker_url: {file: "./deploy/secrets/applications/${APP_CREDENTIAL}"}
+  worker_ca.pem: {file: ./deploy/secrets/worker_ca.pem}

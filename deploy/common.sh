@@ -22,6 +22,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 umask 022
 
 secrets=deploy/secrets
+# The database URLs of deploy/app.sh, in one file for each credential.
+app_credentials=$secrets/applications
 # The tags that have started successfully, oldest first.
 versions=deploy/versions
 # The images of a release, by their target in the Dockerfile. Each installation adds runlane-tasks.
@@ -29,10 +31,15 @@ declare -A images=([runtime]=runlane [scanner]=runlane-scanner)
 release=$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 # `build`, an archive's absolute path or a registry, if an option chose one.
 images_from=''
+# Regular expressions: the start of a line in .env, the settings that an application's worker reads, and secret variables.
+assignment='^\s*(export\s+)?'
+worker_settings='RUNLANE_(WORK_(SLOTS|MEMORY_LIMIT_MB|AGING_INTERVAL_S)|DATABASE_POOL_SIZE|DRAIN_TIMEOUT_S|LOG_(FORMAT|LEVEL)|REDACTION)|PIPELINE_WORK_\w+'
+otel_secrets='OTEL_\w+_(HEADERS|CLIENT_KEY)'
 
 say() { printf '%s\n' "$*" >&2; }
 fail() { say "error: $*" && exit 1; }
 checksum() { cksum | cut -d ' ' -f 1; }
+draw_password() { od -An -N 32 -tx1 /dev/urandom | tr -d ' \n'; }
 absolute() { (cd "$caller_dir" && realpath -m -- "$1"); }
 
 # Prints the comment at the top of the calling script.
@@ -57,6 +64,8 @@ require_docker() {
 require_installation() {
     require_docker
     [[ -n $(get_setting RUNLANE_TAG) ]] || fail "Runlane is not installed in $PWD. Run deploy/install.sh."
+    # Compose needs this file, which an installation of 0.3.0 lacks.
+    [[ -e $secrets/tasks.env ]] || deploy/make-secrets.sh
 }
 
 # Usage: project_name [OPTION OF `docker compose`]... Compose finds volumes by this name, which checkouts may share.
@@ -96,6 +105,8 @@ check_settings() {
         fi
     done < <(sed -nE 's/^\s*(export\s+)?(RUNLANE_[^=: ]*).*/\2/Ip' .env)
     [[ ${#problems[@]} -eq 0 ]] || fail "Correct .env:$(printf '\n  %s' "${problems[@]}")"
+    ! grep -qsE '^[^#]*RUNLANE_WORK_APPS' docker-compose.override.yml ||
+        fail 'Move RUNLANE_WORK_APPS from docker-compose.override.yml to .env, which starts the service worker-tasks.'
 }
 
 # Usage: read_options ARGUMENT... Sets `images_from`, and leaves the other arguments in `arguments`.
@@ -232,10 +243,17 @@ provide_images() {
     [[ $images_from == "$(get_setting IMAGES_FROM)" ]] || set_setting IMAGES_FROM "$images_from"
 }
 
+# Usage: require_credential_support TAG. In the images of 0.3.0, one worker runs both Runlane's tasks and the operator's.
+require_credential_support() {
+    docker run --rm --network none "runlane:$1" admin credential --help >/dev/null 2>&1 ||
+        fail "The images of $1 do not work with this docker-compose.yml. Use the files of their version, or run deploy/upgrade.sh."
+}
+
 # Keeps the installed version if its images exist. Otherwise provides and selects those of this folder's version.
 select_images() {
     tag=$(get_setting RUNLANE_TAG)
     if [[ -s $versions ]] && has_images "$tag"; then
+        require_credential_support "$tag"
         say "Keeping version $tag. Run deploy/upgrade.sh to install other images, code or tasks."
     else
         provide_images
@@ -244,14 +262,45 @@ select_images() {
 }
 
 run_once() { docker compose --progress quiet run --rm --no-deps -T "$@"; }
+run_sql() { docker compose exec -T postgres psql --username postgres --dbname runlane -AtqX --set ON_ERROR_STOP=1; }
+
+# Compose has no option that labels the files of secrets.
+label_secrets() { ! selinuxenabled 2>/dev/null || chcon -R -t container_file_t $secrets; }
+
+# Creates the roles that a migration needs, and sets their passwords. The container may still have the previous
+# version's scripts mounted, so it gets both from here.
+prepare_database() {
+    docker compose exec -T --env RUNLANE_POSTGRES_INIT_SQL=- postgres sh -c "$(<deploy/postgres-init.sh)" \
+        <runlane/local/embedded/postgres-init.sql >&2 || fail 'Cannot set up the roles in PostgreSQL. The reason is above.'
+}
+
+# Usage: apply_credential FILE WORKSPACES. Creates or updates the worker's credential whose URL is in the file.
+# WORKSPACES is a comma-separated list, `*` for all, or empty for the default of `runlane admin credential apply`.
+apply_credential() {
+    local names options=(--all-workspaces)
+    IFS=, read -ra names <<<"${2//, /,}"
+    [[ $2 == '*' ]] || options=("${names[@]/#/--workspace=}")
+    RUNLANE_DATABASE_WORKER_URL=$(<"$1") run_once --env RUNLANE_DATABASE_WORKER_URL admin \
+        admin credential apply "${options[@]}" </dev/null >&2
+}
+
+# Writes the files that applications' workers get instead of .env and deploy/files, which can hold Runlane's secrets.
+write_worker_files() {
+    local authorities
+    sed -E "/$assignment($worker_settings|RUNLANE_WORK_APP\w+)\s*=/Ib; /$assignment(RUNLANE_\w+|CONFIG_CHECKSUM|$otel_secrets)\s*=/Id" \
+        .env >$secrets/tasks.env
+    authorities=$(get_setting RUNLANE_CA_FILE)
+    if [[ -n $authorities ]]; then
+        run_once --entrypoint sed admin -n '/-BEGIN CERTIFICATE-/,/-END CERTIFICATE-/p' "$authorities" </dev/null
+    fi >$secrets/worker_ca.pem
+}
 
 # Usage: up [OPTION|SERVICE]... Waits until the services are healthy, or fails with those that are not.
 up() {
     local id service state limit_s
     # The containers' users must read these, whatever the umask of the clone was.
     chmod a+rX deploy/{*.conf,*.yaml,postgres-init.sh,temporal-*.sh,files,monitoring{,/*}} runlane/local/embedded/postgres-init.sql
-    # Compose has no option that labels the files of secrets.
-    ! selinuxenabled 2>/dev/null || chcon -R -t container_file_t $secrets
+    label_secrets
     limit_s=$(get_setting START_TIMEOUT_S)
     ! timeout --foreground "${limit_s:=900}" docker compose up --wait "$@" >&2 || return 0
     docker compose ps --all --format '{{.ID}} {{.Service}} {{.Status}}' | while read -r id service state; do
@@ -270,6 +319,7 @@ start() {
     export RUNLANE_TAG=$1
     deploy/make-secrets.sh
     up postgres s3
+    prepare_database
     profile=$(run_once admin admin init "${@:2}" </dev/null) || fail 'The service admin could not prepare the database.'
     key=$(sed -n 's/.*"enrollment_key": *"\([^"]*\)".*/\1/p' <<<"$profile")
     if [[ -s $secrets/cli.json && $key != "$(<$secrets/runlane_worker_enrollment_key)" ]]; then
@@ -279,8 +329,14 @@ start() {
     fi
     printf '%s' "$key" >$secrets/runlane_worker_enrollment_key
     printf '%s\n' "$profile" >$secrets/cli.json
+    if [[ -n $(get_setting RUNLANE_WORK_APPS) ]]; then
+        apply_credential $secrets/runlane_database_worker_url "$(get_setting TASKS_WORKSPACES)" ||
+            fail 'Cannot set up the credential of deploy/tasks. Name its workspaces as TASKS_WORKSPACES in .env, or for a new' \
+                "password, delete $secrets/runlane_database_worker_url."
+    fi
     set_setting RUNLANE_TAG "$1"
-    set_setting CONFIG_CHECKSUM "$(cat deploy/*.{conf,yaml} deploy/monitoring/*.yml $secrets/* | checksum)"
+    write_worker_files
+    set_setting CONFIG_CHECKSUM "$(grep -h --directories=skip '' deploy/*.{conf,yaml} deploy/monitoring/*.yml $secrets/* | checksum)"
     up --remove-orphans
     echo "$1" >>$versions
     say "Runlane $1 is running at $(get_setting RUNLANE_PUBLIC_URL)."

@@ -35,6 +35,7 @@ secret_key=$(secret runlane_s3_secret_key)
 keep runlane_database_url "postgresql://runlane:$owner@postgres:5432/runlane"
 keep runlane_database_api_url "postgresql://runlane_api:$api@postgres:5432/runlane"
 keep runlane_database_system_url "postgresql://runlane_system:$system@postgres:5432/runlane"
+keep runlane_database_worker_url "postgresql://runlane_worker_tasks:$(draw)@postgres:5432/runlane"
 keep runlane_redis_url "redis://:$redis@valkey:6379/0"
 keep valkey.conf "requirepass $redis
 "
@@ -42,6 +43,6 @@ keep s3.json "{\"identities\": [{\"name\": \"runlane\", \"credentials\": [{\"acc
 \"secretKey\": \"$secret_key\"}], \"actions\": [\"Admin\", \"Read\", \"List\", \"Tagging\", \"Write\"]}]}
 "
 # Filled in by install.sh.
-for name in cli.json runlane_worker_enrollment_key ca.pem tls.crt tls.key; do keep "$name" ''; done
+for name in cli.json runlane_worker_enrollment_key ca.pem tls.crt tls.key tasks.env worker_ca.pem; do keep "$name" ''; done
 # Optional, and filled in by you.
 for name in runlane_oidc_client_secret runlane_llm_api_key; do keep "$name" ''; done

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Create the databases and roles for Runlane and Temporal. Idempotent.
-# The PostgreSQL image runs this as the superuser when its volume is empty.
+# The PostgreSQL image runs this as the superuser when its volume is empty, and the scripts before each migration.
 set -eu
 
 secrets=${RUNLANE_SECRETS_DIR:-/run/secrets}

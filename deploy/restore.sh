@@ -6,6 +6,13 @@
 # that the saved installation used, unless you name another.
 . "$(dirname "$0")/common.sh"
 
+# A dump has no roles, but fails to restore if a grant names a missing one. The migration restores their logins.
+create_worker_roles() {
+    docker compose exec -T postgres sh -c 'pg_restore --schema-only --file - && cat >/dev/null' <"$folder/runlane.dump" |
+        sed -nE 's/^(GRANT|CREATE POLICY|ALTER) .* TO ((\w+, )*\w+).*/\2/p' | tr -s ', ' '\n' | sort -u |
+        sed -nE 's/^runlane_worker_\w+$/SET ROLE runlane; CREATE ROLE &;/p' | run_sql
+}
+
 read_options "$@"
 set -- "${arguments[@]}"
 [[ ${1:--} != -* && ($# -eq 1 || ${*:2} == --replace) ]] || usage
@@ -19,6 +26,9 @@ image=$(list_upstream_images | grep ^postgres:)
 docker run --rm --interactive --network none --entrypoint sh "$image" \
     -c 'pg_restore --data-only --table alembic_version --file - && cat >/dev/null' <"$folder/runlane.dump" >/dev/null ||
     fail "Cannot read $folder/runlane.dump with the image $image. Nothing was changed. Remove the cause above, or add --archive."
+
+tag=$(tar -xzOf "$folder/config.tar.gz" .env | sed -n 's/^RUNLANE_TAG=//p')
+! has_images "$tag" || require_credential_support "$tag"
 
 projects=$(
     docker compose config 2>/dev/null | sed -n 's/^name: //p' || true
@@ -46,8 +56,10 @@ docker compose down --remove-orphans
 run_once volumes 'find postgres valkey s3 -mindepth 1 -delete; rm -rf scan/worker*; tar -xz --numeric-owner' \
     <"$folder/volumes.tar.gz"
 up postgres
+create_worker_roles
 docker compose exec -T postgres pg_restore --username postgres --dbname runlane --single-transaction <"$folder/runlane.dump"
 docker compose exec -T postgres psql --username postgres --dbname runlane --quiet --command ANALYZE </dev/null
+prepare_database
 up s3
 run_once admin admin migrate </dev/null
 run_once admin admin restored </dev/null

@@ -9,4 +9,5 @@
 require_installation
 tag=${1:-$(grep -svxF "$(get_setting RUNLANE_TAG)" $versions | tail -n 1)} || fail 'No other version has run here.'
 has_images "$tag" || fail "The images of '$tag' are missing. Check out that version and run deploy/upgrade.sh."
+require_credential_support "$tag"
 start "$tag"

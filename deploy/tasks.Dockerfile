@@ -1,4 +1,4 @@
-# The queue worker with your code from deploy/tasks. IMAGE is Runlane's image, and the context is the parent folder.
+# An application's worker with your code from deploy/tasks. IMAGE is Runlane's image, and the context is the parent folder.
 ARG IMAGE
 
 # The tasks' packages go into an environment of their own, which falls back on Runlane's for the SDK.

@@ -10,6 +10,10 @@ set -- "${arguments[@]}"
 [[ ${*:---no-backup} == --no-backup ]] || usage
 check_settings
 require_installation
+if [[ -n $(get_setting RUNLANE_WORK_APPS) ]] && grep -qs worker-queue docker-compose.override.yml && ! grep -q worker-tasks docker-compose.override.yml; then
+    fail 'docker-compose.override.yml changes worker-queue, but your tasks run in the service worker-tasks.' \
+        'Move what they need there, or add `worker-tasks: {}` if they need nothing.'
+fi
 provide_images
 [[ $# -gt 0 ]] || deploy/backup.sh
 installed=$(get_setting RUNLANE_TAG)

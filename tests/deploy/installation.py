@@ -3,22 +3,26 @@
 import json
 import shutil
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
 
 from runlane.cli.client import Json, as_object, get_field
-from tests.deploy.engine import Engine
+from tests.deploy.engine import Engine, wait_until
 from tests.support.paths import ROOT
 
 HOST = "runlane.test"
 URL = f"https://{HOST}"
+PORTS = (5432, 6379, 7233, 7243, 8080, 8300, 8333, 9090, 9464)
+"""PostgreSQL, Valkey, Temporal, the gateway, Temporal's UI, the API, S3, Prometheus and the metrics."""
 
 
 @dataclass(frozen=True)
 class Installation:
     engine: Engine
     folder: Path
+    keys: dict[str, str] = field(default_factory=dict)
+    """API keys by workspace."""
 
     def clone(self) -> Self:
         """Fill the folder with the checkout's files, including uncommitted changes."""
@@ -45,6 +49,46 @@ class Installation:
 
     def cli(self, *argv: str) -> str:
         return self.run("timeout", "--kill-after=10", "600", "deploy/runlane", *argv)
+
+    def cli_in(self, workspace: str, *argv: str) -> str:
+        if workspace not in self.keys:
+            self.keys[workspace] = self.cli("admin", "key", "create", "test", "--workspace", workspace)
+        return self.run(
+            "env", f"RUNLANE_API_KEY={self.keys[workspace]}", "timeout", "600", "deploy/runlane", *argv
+        )
+
+    def call_task(self, name: str, workspace: str = "default") -> object:
+        """Return the result of a task without parameters."""
+        path = f"work-items/{json.loads(self.cli_in(workspace, 'work', 'enqueue', name, '--json'))['id']}"
+        wait_until(lambda: json.loads(self.cli_in(workspace, "api", "GET", path))["status"] == "done", 120)
+        return json.loads(self.cli_in(workspace, "api", "GET", path))["result"]
+
+    def run_sql(self, statement: str) -> str:
+        return self.compose(
+            "exec", "-T", "postgres", "psql", "-qAt", "-U", "postgres", "runlane", "-c", statement
+        )
+
+    def find_secrets(self, container: str) -> set[str]:
+        """Return the names of the files in deploy/secrets whose text a container holds."""
+        held = self.run(
+            "docker", "exec", container, "sh", "-c", "env; grep -rs '' /run/secrets /etc/runlane; true"
+        )
+        files = [path for path in (self.folder / "deploy/secrets").rglob("*") if path.is_file()]
+        texts = {path.name: path.read_text().strip() for path in files if path.suffix not in (".env", ".pem")}
+        return {name for name, text in texts.items() if text and text in held}
+
+    def find_open_ports(self, container: str) -> set[str]:
+        """Return each `SERVICE:PORT` of the installation that a container reaches, at any address."""
+        template = (
+            '{{$service := index .Config.Labels "com.docker.compose.service"}}'
+            "{{range .NetworkSettings.Networks}}{{$service}}/{{.IPAddress}} {{end}}"
+        )
+        others = self.run("docker", "inspect", "--format", template, *self.compose("ps", "--quiet").split())
+        script = f"""
+for each in {" ".join(others.split())}; do for port in {" ".join(map(str, PORTS))}; do
+    timeout 3 bash -c ": </dev/tcp/${{each#*/}}/$port" 2>/dev/null && echo "${{each%/*}}:$port" &
+done; done; wait"""
+        return set(self.run("docker", "exec", container, "bash", "-c", script).split())
 
     def configure(self, **variables: str) -> None:
         with (self.folder / ".env").open("a") as file:

@@ -78,10 +78,10 @@ class Project:
         assert done.returncode == 0, done.stdout[-8000:]
         return done.stdout
 
-    def start_run(self) -> tuple[str, dict[str, Any]]:
+    def start_run(self, workspace: str = "default") -> tuple[str, dict[str, Any]]:
         """Return the release and the results of a new run in production."""
-        self.site.cli("run", "start", "welcome", "--input", "name=Ada", "--watch")
-        run = json.loads(self.site.cli("api", "GET", "runs/@last"))
+        self.site.cli_in(workspace, "run", "start", "welcome", "--input", "name=Ada", "--watch")
+        run = json.loads(self.site.cli_in(workspace, "api", "GET", "runs/@last"))
         return run["release"], {step["step_id"]: step["result"] for step in run["steps"]}
 
     def list_server_starts(self) -> str:
@@ -176,3 +176,51 @@ def test_image_that_does_not_load_is_removed_and_changes_nothing(project: Projec
 
     assert "shop:v3" not in project.site.run("deploy/app.sh", "list")
     assert project.start_run()[0] == "shop@v1"
+
+
+def test_worker_holds_only_its_credential_and_reaches_only_two_servers(project: Project) -> None:
+    site = project.site
+    site.configure(
+        OTHER_TEAMS_TOKEN="hunter2", OTEL_EXPORTER_OTLP_HEADERS="key=hunter2", RUNLANE_WORK_SLOTS="3"
+    )
+
+    output = project.run("~/runlane/deploy/app.sh start shop:v1 2>&1")
+
+    container = site.run("docker", "ps", "--quiet", "--filter=label=runlane.credential=app_shop")
+    variables = site.run("docker", "exec", container, "env")
+    assert "do not get OTEL_EXPORTER_OTLP_HEADERS OTHER_TEAMS_TOKEN from .env" in output
+    assert "hunter2" not in variables
+    assert "RUNLANE_WORK_SLOTS=3" in variables
+    assert site.find_secrets(container) == {"app_shop"}
+    assert site.find_open_ports(container) == {"postgres:5432", "api:8300"}
+
+
+def test_staging_and_production_run_their_own_releases_and_environments(project: Project) -> None:
+    project.run("echo COUPON=TEST >staging.env\n", *read_blocks("Run staging beside production"))
+
+    assert project.start_run()[0] == "shop@v1"
+    release, results = project.start_run("staging")
+    assert (release, results["coupon"]) == ("shop@v2", "TEST")
+
+
+def test_new_application_must_choose_among_several_workspaces(project: Project) -> None:
+    project.site.run("docker", "tag", "shop:v1", "other:v1")
+
+    assert "--all-workspaces" in project.site.fail("deploy/app.sh", "start", "other:v1")
+
+
+def test_same_image_runs_for_two_workspaces_and_stops_for_one(project: Project) -> None:
+    site = project.site
+    site.run("deploy/app.sh", "start", "shop:v1", "--workspace", "staging")
+    assert site.run("deploy/app.sh", "list").count("shop:v1") == 2
+
+    site.run("deploy/app.sh", "stop", "shop:v1", "--workspace", "staging")
+
+    assert re.findall(r"shop:v1 +(\S+)", site.run("deploy/app.sh", "list")) == ["app_shop"]
+
+
+def test_workers_follow_a_rotated_password(project: Project) -> None:
+    project.site.run("deploy/rotate.sh", "app_shop")
+
+    assert project.start_run()[0] == "shop@v1"
+    project.site.run("deploy/app.sh", "start", "shop:v1")

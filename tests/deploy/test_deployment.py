@@ -73,6 +73,9 @@ def test_one_command_leads_to_the_console(site: Installation, tmp_path: Path) ->
         # Makes the workers upload their results.
         RUNLANE_MAX_INLINE_RESULT_BYTES="0",
         BILLING_TOKEN="for-the-tasks",
+        # The tasks' worker gets the first file in another way, and must not ask for the second.
+        RUNLANE_CA_FILE="/etc/runlane/proxy-ca.pem",
+        RUNLANE_OUTBOUND_CA_FILE="/etc/runlane/proxy-ca.pem",
     )
 
     link = site.run(
@@ -176,6 +179,24 @@ def test_users_task_runs_with_its_dependency(site: Installation) -> None:
     assert _run_task(site) == "mice"
 
 
+def test_users_tasks_hold_only_their_credential_and_reach_only_two_servers(site: Installation) -> None:
+    container = "runlane-worker-tasks-1"
+
+    assert site.find_secrets(container) == {"runlane_database_worker_url"}
+    assert site.find_open_ports(container) == {"postgres:5432", "api:8300"}
+    assert site.compose("exec", "worker-tasks", "printenv", "BILLING_TOKEN") == "for-the-tasks"
+
+
+def test_users_task_runs_after_its_password_is_rotated(site: Installation) -> None:
+    file = site.folder / "deploy/secrets/runlane_database_worker_url"
+    before = file.read_text()
+
+    site.run("deploy/rotate.sh", "tasks")
+
+    assert file.read_text() != before
+    assert _run_task(site) == "mice"
+
+
 def test_operator_sees_workflows_and_metrics(site: Installation) -> None:
     workflows = f"{OPERATOR_URL}/api/v1/namespaces/default/workflows?query=JobRetries%3E%3D0"
     scraped = f"{OPERATOR_URL}/prometheus/api/v1/query?query=up%3D%3D1"
@@ -204,6 +225,10 @@ def test_second_clone_does_not_take_over_the_containers(site: Installation, tmp_
 
 def test_backup_restores_in_a_new_clone_without_the_volumes(site: Installation, tmp_path: Path) -> None:
     data = _read_data(site)
+    site.run_sql(
+        "CREATE TABLE orders (id int); GRANT SELECT ON orders TO runlane_worker;"
+        "GRANT INSERT ON orders TO runlane_worker_tasks"
+    )
     backup = site.run("deploy/backup.sh", tmp_path / "backup")
     assert "--replace" in site.fail("deploy/restore.sh", backup)
     site.compose("down", "--volumes")
@@ -218,6 +243,12 @@ def test_backup_restores_in_a_new_clone_without_the_volumes(site: Installation, 
     assert re.search(r"✗ work queue .* restored --release", doctor.stdout)
     site.run("deploy/runlane", "admin", "restored", "--release")
     assert _read_data(site) == data
+    for privilege in ("SELECT", "INSERT"):
+        assert (
+            site.run_sql(f"SELECT has_table_privilege('runlane_worker_tasks', 'orders', '{privilege}')")
+            == "t"
+        )
+    assert _run_task(site) == "mice"
     _scan_intranet(site)
 
 
@@ -244,10 +275,9 @@ def test_upgrade_migrates_and_rollback_keeps_the_data(site: Installation) -> Non
 
 
 def test_failed_start_names_the_service_and_the_reason(site: Installation) -> None:
-    override = "services: {worker-queue: {environment: {RUNLANE_WORK_APPS: wrods}}}"
-    (site.folder / "docker-compose.override.yml").write_text(override)
+    site.configure(RUNLANE_WORK_APPS="wrods")
 
-    assert re.search(r"== worker-queue: .*wrods", site.fail("deploy/install.sh"), re.DOTALL)
+    assert re.search(r"== worker-tasks: .*wrods", site.fail("deploy/install.sh"), re.DOTALL)
 
 
 def _sign_in(site: Installation, link: str, cookies: Path) -> str:

@@ -122,6 +122,8 @@ def test_upgrade_pulls_from_a_registry_and_adds_tasks(site: Installation, dist: 
     with run_registry(site.engine, dist.parent):
         site.run("deploy/upgrade.sh", "--registry", REGISTRY, "--no-backup")
 
-    assert site.compose("exec", "worker-queue", "cat", "/opt/tasks/ours.py") == "# Our task"
+    assert (
+        site.compose("run", "--rm", "--entrypoint=cat", "worker-tasks", "/opt/tasks/ours.py") == "# Our task"
+    )
     assert f"IMAGES_FROM={REGISTRY}\n" in (site.folder / ".env").read_text()
     assert [each["id"] for each in site.items("findings")] == [each["id"] for each in findings]

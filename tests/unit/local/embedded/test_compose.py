@@ -24,6 +24,7 @@ from runlane.settings import Settings, variable
 from tests.support.paths import ROOT
 
 OUR_IMAGE = ("runlane:", "runlane-scanner:", "runlane-tasks:")
+UNTRUSTED_ENV_FILES = {"worker-scan": [], "worker-tasks": ["deploy/secrets/tasks.env"]}
 DEFAULT_COMMANDS = {
     "admin serve api",
     "admin serve gateway",
@@ -163,11 +164,15 @@ def test_every_setting_reaches_the_server_processes(compose: Compose) -> None:
 
     assert secret - unused <= set(map(str.upper, compose.secrets)), "Give a new secret a file and a service."
     for name, service in _runlane_services(compose):
-        assert service.env_file == ([] if name == "worker-scan" else [".env"]), name
+        assert service.env_file == UNTRUSTED_ENV_FILES.get(name, [".env"]), name
 
 
 def test_every_process_gets_its_required_settings(compose: Compose) -> None:
-    services = {_command_words(each)[-1]: each for _, each in _runlane_services(compose) if each.command}
+    services = {
+        _command_words(each)[-1]: each
+        for name, each in _runlane_services(compose)
+        if each.command and name != "worker-tasks"
+    }
     for process, required in processes.REQUIRED_SETTINGS.items():
         without_default = set(required) - {"database_direct_url", "state_dir"}
         assert set(map(variable, without_default)) <= _variables(services[process]), process
@@ -220,10 +225,10 @@ def test_prometheus_reaches_the_metrics_ports_and_scan_workers_do_not(compose: C
     services = dict(_runlane_services(compose))
 
     assert set(config["scrape_configs"][0]["static_configs"][0]["targets"]) == {
-        f"{name}:9464" for name in services.keys() - {"admin", "worker-scan"}
+        f"{name}:9464" for name in services.keys() - {"admin", "worker-scan", "worker-tasks"}
     }
     for name, service in services.items():
-        if "scan" in service.networks:
+        if {"scan", "applications"}.intersection(service.networks):
             assert service.environment["RUNLANE_METRICS_HOST"] in {"127.0.0.1", f"{name}-metrics"}
 
 
@@ -240,8 +245,37 @@ def test_scan_workers_reach_no_database_and_no_bus(compose: Compose) -> None:
     assert compose.networks["servers"]["internal"]
     assert scan.networks == ["scan"]
     assert scan.secrets == ["runlane_worker_enrollment_key"]
-    for server in ("postgres", "valkey", "temporal"):
+    assert compose.services["postgres"].networks == ["servers", "applications"]
+    for server in ("valkey", "temporal"):
         assert compose.services[server].networks == ["servers"]
+
+
+def test_applications_share_nothing_with_runlane_but_postgresql_and_the_api(compose: Compose) -> None:
+    own_project = yaml.safe_load((ROOT / "deploy/app.compose.yml").read_text())
+    application = Service.model_validate(own_project["services"]["worker"])
+    tasks = compose.services["worker-tasks"]
+    others = {name: each for name, each in compose.services.items() if each is not tasks}
+
+    assert {name for name, each in others.items() if {*each.networks} & {*tasks.networks}} == {
+        "postgres",
+        "api",
+    }
+    assert [name for name, each in own_project["networks"].items() if each] == ["applications"]
+    assert tasks.secrets == application.secrets == ["runlane_database_worker_url", "worker_ca.pem"]
+    assert (application.volumes, tasks.volumes) == ([], ["tasks-state:/var/lib/runlane"])
+    assert not [name for name, each in others.items() if "tasks-state" in str(each.volumes)]
+
+
+def test_scripts_and_chart_pass_the_same_harmless_settings_to_applications() -> None:
+    [in_scripts] = re.findall(
+        r"^worker_settings='(.*)'", (ROOT / "deploy/common.sh").read_text(), re.MULTILINE
+    )
+    chart = (ROOT / "deploy/helm/templates/_applications.tpl").read_text()
+    passed = {name for name in Settings.model_fields if re.fullmatch(in_scripts, variable(name))}
+
+    assert in_scripts in chart.replace("\\\\", "\\")
+    assert {"work_slots", "log_level", "redaction"} <= passed
+    assert not [name for name in passed if re.search(r"url|key|secret|file", name)]
 
 
 def test_scan_workers_reach_only_the_s3_port_of_the_object_store(compose: Compose) -> None:
@@ -293,7 +327,7 @@ def test_secret_generation_is_complete_and_idempotent(compose: Compose, tmp_path
     subprocess.run(generate, check=True, capture_output=True)
 
     assert {path.name: path.read_text() for path in folder.iterdir()} == first
-    assert set(first) == {Path(entry.file).name for entry in compose.secrets.values()}
+    assert set(first) == {"tasks.env", *(Path(entry.file).name for entry in compose.secrets.values())}
     assert first["postgres_api_password"] in first["runlane_database_api_url"]
     assert first["redis_password"] in first["valkey.conf"]
     assert {first[f"runlane_s3_{kind}_key"] in first["s3.json"] for kind in ("access", "secret")} == {True}

@@ -1,6 +1,7 @@
 """What the deployment scripts do before they need Docker. tests/deploy covers the rest."""
 
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -117,6 +118,41 @@ def test_settings_without_effect_are_rejected(clone: Path, line: str, message: s
 
     assert message in output
     assert "hunter2" not in output
+
+
+def test_tasks_get_their_own_variables_but_no_setting_of_the_server(clone: Path) -> None:
+    kept = "BILLING_TOKEN=a\nRUNLANE_WORK_APPS=billing\nexport RUNLANE_WORK_SLOTS=2\nOTEL_SERVICE_NAME=b\n"
+    withheld = (
+        "RUNLANE_DATABASE_DIRECT_URL=c\n export runlane_temporal_api_key = d\nOTEL_EXPORTER_OTLP_HEADERS=e\n"
+    )
+    (clone / ".env").write_text(withheld + kept)
+
+    run(clone, "bash", "-c", ". deploy/common.sh && deploy/make-secrets.sh && write_worker_files")
+
+    assert (clone / "deploy/secrets/tasks.env").read_text() == kept
+
+
+def name_credential(clone: Path, *arguments: str) -> str:
+    stand_in(
+        clone, "docker", 'case "$*" in *"ps --all --quiet") echo 1 ;; *logs) echo "$APP_CREDENTIAL" ;; esac'
+    )
+    (clone / ".env").write_text("RUNLANE_TAG=1")
+    return run(clone, "deploy/app.sh", "logs", *arguments).strip()
+
+
+def test_releases_share_a_credential_but_other_images_and_workspaces_do_not(clone: Path) -> None:
+    choices = [
+        *("shop:v1", "shop-a:v1", "shop_a:v1", "shop.a:v1", "shop-all:v1", f"{'s' * 40}a", f"{'s' * 40}b"),
+        *("shop:v1 --workspace a", "shop:v1 --workspace all", "shop:v1 --all-workspaces"),
+        *("shop:v1 --workspace a-b", "shop:v1 --workspace a --workspace b"),
+    ]
+
+    names = [name_credential(clone, *choice.split()) for choice in choices]
+
+    assert len(set(names)) == len(choices)
+    assert [name for name in names if not re.fullmatch(r"[a-z][a-z0-9_]{0,39}", name)] == []
+    assert name_credential(clone, "r.test:5000/team/shop:v2") == names[0] == "app_shop"
+    assert name_credential(clone, "shop:v2", "--workspace", "b", "--workspace", "a") == names[-1]
 
 
 @pytest.mark.parametrize(
