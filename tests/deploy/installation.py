@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Self
 
 from runlane.cli.client import Json, as_object, get_field
-from tests.deploy.engine import Engine, wait_until
+from tests.deploy.engine import Engine
 from tests.support.paths import ROOT
 
 HOST = "runlane.test"
@@ -59,9 +59,9 @@ class Installation:
 
     def call_task(self, name: str, workspace: str = "default") -> object:
         """Return the result of a task without parameters."""
-        path = f"work-items/{json.loads(self.cli_in(workspace, 'work', 'enqueue', name, '--json'))['id']}"
-        wait_until(lambda: json.loads(self.cli_in(workspace, "api", "GET", path))["status"] == "done", 120)
-        return json.loads(self.cli_in(workspace, "api", "GET", path))["result"]
+        [item] = json.loads(self.cli_in(workspace, "work", "enqueue", name, "--json"))["items"]
+        ended = self.cli_in(workspace, "work", "wait", item["id"], "--timeout=120", "--json")
+        return json.loads(ended)["result"]
 
     def run_sql(self, statement: str) -> str:
         return self.compose(

@@ -167,8 +167,8 @@ def test_application_gets_a_credential_that_can_be_rotated(cluster: Cluster) -> 
     _upgrade(cluster, "--set=applications.shop.workspaces={default}")
 
     wait_until(lambda: "Terminating" not in cluster.kubectl("get", "pods"))
-    item = _call(cluster, "work", "enqueue", "shop.greet")
-    wait_until(lambda: _call(cluster, "work", "show", item["id"])["status"] == "done", 90)
+    [item] = _call(cluster, "work", "enqueue", "shop.greet")["items"]
+    assert _call(cluster, "work", "wait", item["id"])["status"] == "done"
     assert first.startswith("postgresql://runlane_worker_app_shop:")
     assert read_url() != first
     assert _exec(cluster, "app-shop", "ls", "/etc/runlane/secrets") == "runlane_database_worker_url"
