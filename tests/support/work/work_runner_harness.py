@@ -157,6 +157,7 @@ class RunnerHarness:
         program = replace(
             self.program, kinds=tuple(spec.model_copy(update={"lease": self.lease}) for spec in specs)
         )
+        changes.setdefault("waits_before_recovery", False)
         config = ExecutorConfig(worker, [program], WorkerSlots(total, extraction), **changes)
         async with WorkExecutor.open(self.pool, config) as executor:
             yield executor
@@ -196,6 +197,7 @@ class RunnerHarness:
 async def drain_queue(pool: Pool, functions: WorkerFunctions, slots: int = 1) -> None:
     """Run the built-in handlers until no item is due or running."""
     config = ExecutorConfig("drain", [built_in_program()], WorkerSlots(slots, 0), functions=functions)
+    config = replace(config, waits_before_recovery=False)
     unfinished = """SELECT count(*) FROM work_items WHERE status = 'running' AND worker = 'drain'
                     OR status = 'runnable' AND run_after <= now() AND kind = ANY($1)"""
     async with WorkExecutor.open(pool, config) as executor:
