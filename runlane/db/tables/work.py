@@ -9,6 +9,7 @@ from runlane.db.tables.base import (
     created_at,
     index,
     nullable,
+    release_fk,
     required,
     table,
     tenant_fk,
@@ -20,6 +21,8 @@ ITEM_VERSION = "2 * attempt - (lease_expires_at IS NOT NULL)::int + failures + (
 
 # The planner expects an equality to match few rows. For `>` it would expect a third, and read the table.
 IS_UNSEEN = f"label LIKE 'run/%' AND sign({ITEM_VERSION} - seen_version) = 1"
+
+IS_UNSEEN_LATE_SUCCESS = "succeeded_late_at IS NOT NULL AND late_success_seen_at IS NULL"
 
 # The scheduling state of a work item. The row remains after the item is archived.
 work_items = table(
@@ -132,7 +135,9 @@ work_attempts = table(
     nullable("snoozed_until", Timestamp),  # Set for a snooze, whose stored outcome is `released`.
     nullable("release", sa.Text),  # That of the worker.
     nullable("succeeded_late_at", Timestamp),  # When it reported a success that no longer counted.
+    nullable("late_success_seen_at", Timestamp),  # See `runlane.registry.runs.late_successes`.
     sa.PrimaryKeyConstraint("workspace_id", "item_id", "attempt"),
+    index("work_attempts_late", "succeeded_late_at", where=IS_UNSEEN_LATE_SUCCESS),
     tenant_fk("item_id", "work_items", ondelete="CASCADE"),
 )
 
@@ -176,6 +181,8 @@ work_kinds = table(
     nullable("triggered_since", Timestamp),  # When any worker first declared this `cron` or `on`.
     required("signature", sa.Text, default="''"),  # Not in `spec`, where 0.1.0 allows no new key.
     required("workflow", sa.Text, default="''"),  # Set for a step's own function, and empty for a task.
+    required("role", sa.Text, default="SESSION_USER"),  # The database role with which the worker connects.
+    nullable("workspace_ids", ARRAY(sa.Uuid)),  # Those that the worker serves. NULL for all.
     sa.PrimaryKeyConstraint("name", "worker"),
 )
 
@@ -194,11 +201,34 @@ work_starts = table(
 # A task or step function that a worker of a release has loaded.
 release_tasks = table(
     "release_tasks",
-    required("release", sa.Text, sa.ForeignKey("releases.name", ondelete="CASCADE")),
+    required("workspace_id", sa.Uuid),
+    required("release", sa.Text),
     required("name", sa.Text),
     required("types", JSONB),  # The SDK's `TaskTypes`.
     required("modules", ARRAY(sa.Text)),  # The `--app` modules that lead to it.
     required("queues", ARRAY(sa.Text)),  # Those that the release has had workers for, or empty for all.
-    sa.PrimaryKeyConstraint("release", "name"),
-    index("release_tasks_name", "name"),
+    sa.PrimaryKeyConstraint("workspace_id", "release", "name"),
+    release_fk(),
+    index("release_tasks_name", "workspace_id, name"),
+)
+
+# A database role for the workers of applications. See `runlane.work.credentials`.
+worker_credentials = table(
+    "worker_credentials",
+    required("role", sa.Text),
+    nullable("workspace_ids", ARRAY(sa.Uuid)),  # NULL for all, including future ones.
+    required("verifier", sa.Text),  # The password's SCRAM hash, from which a restore recreates the role.
+    required("retired_verifiers", ARRAY(sa.Text), default="'{}'"),
+    created_at(),
+    nullable("rotated_at", Timestamp),
+    nullable("revoked_at", Timestamp),
+    sa.PrimaryKeyConstraint("role"),
+)
+
+# The single row with the end of the names of the server's own channels. See `runlane.db.listener`.
+channel_secret = table(
+    "channel_secret",
+    required("singleton", sa.Boolean, default="true"),
+    required("secret", sa.Text),
+    sa.PrimaryKeyConstraint("singleton"),
 )
