@@ -345,10 +345,7 @@ def test_each_process_gets_usable_settings(pods: dict[str, Any], tmp_path: Path)
 def test_every_secret_is_mounted_but_scan_workers_get_only_their_own(pods: dict[str, Any]) -> None:
     secrets = {name for name, field in Settings.model_fields.items() if field.annotation is SecretStr}
 
-    assert secrets.difference(*map(list_secrets, pods.values())) == {
-        "worker_invitation",
-        "database_worker_url",
-    }
+    assert secrets.difference(*map(list_secrets, pods.values())) == {"worker_invitation"}
     assert list_secrets(pods["scan"]) == {"worker_enrollment_key"}
     assert "serviceAccountName" not in pods["scan"]
     assert [name for name, pod in pods.items() if "database_url" in list_secrets(pod)] == ["migrate"]

@@ -14,17 +14,15 @@ from tests.unit.repository.test_dependencies import map_installed_modules
 
 WORKER_MODULES = (
     "runlane.cli",
+    "runlane.cli.local_credential",
     "runlane.cli.startup",
-    "runlane.inventory.lists.task_functions",
     "runlane.local.embedded.state",
-    "runlane.maintenance.db_health",
     "runlane.maintenance.heartbeats",
     "runlane.maintenance.migrate",
-    "runlane.registry.runs.task_functions",
+    "runlane.processes.queue_worker",
     "runlane.telemetry.logs",
     "runlane.telemetry.otlp",
     "runlane.telemetry.process",
-    "runlane.work.runner.executor",
 )
 SERVER_PACKAGES = (
     *("activities", "api", "lanes", "workflows"),
