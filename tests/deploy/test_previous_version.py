@@ -108,7 +108,7 @@ def test_upgrade_keeps_everything_served(site: Installation) -> None:
 def test_workers_with_the_system_role_are_named_and_hold_up_its_rotation(site: Installation) -> None:
     doctor = site.engine.attempt("deploy/runlane", "doctor", cwd=site.folder).stdout
 
-    assert re.search(r"^\s*[!✗].*runlane_system", doctor, re.MULTILINE), doctor
+    assert re.search(r"^! worker credentials .*\(shop\)", doctor, re.MULTILINE), doctor
     assert "shop:v1 still use runlane_system" in site.fail("deploy/rotate.sh", "--system")
 
 
@@ -131,4 +131,4 @@ def test_guide_moves_the_workers_and_locks_the_old_password_out(site: Installati
     assert "password authentication failed" in site.fail(*connect, "SELECT")
     assert call_everywhere(site, "shop.release") == {"v2"}
     assert call_everywhere(site, "billing.token") == {"for-the-tasks"}
-    assert "runlane_system" not in site.cli("doctor")
+    assert "! worker credentials" not in site.cli("doctor")
