@@ -66,7 +66,7 @@ _READ_ONLY = """
   workflow_definitions workspace_releases release_tasks worker_releases pauses
   jobs job_error_logs run_steps run_needs sent_values compacted_jobs
   targets projects project_assets assets asset_addresses host_marks asset_services technologies http_responses
-  service_checks run_observations vulnerabilities finding_locations host_summaries pending_summary_hosts
+  ports service_checks run_observations vulnerabilities finding_locations host_summaries pending_summary_hosts
 """.split()  # noqa: SIM905
 
 _IS_NO_STEP = "jsonb_typeof(provenance) = 'object' AND NOT provenance ?| ARRAY['job', 'signature']"
