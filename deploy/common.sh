@@ -287,7 +287,7 @@ apply_credential() {
 # Writes the files that applications' workers get instead of .env and deploy/files, which can hold Runlane's secrets.
 write_worker_files() {
     local authorities
-    sed -E "/$assignment($worker_settings|RUNLANE_WORK_APP\w+)\s*=/Ib; /$assignment(RUNLANE_\w+|CONFIG_CHECKSUM|$otel_secrets)\s*=/Id" \
+    sed -E "/$assignment($worker_settings|RUNLANE_WORK_APP\w+)\s*=/Ib; /$assignment((RUNLANE|PIP)_\w+|CONFIG_CHECKSUM|$otel_secrets)\s*=/Id" \
         .env >$secrets/tasks.env
     authorities=$(get_setting RUNLANE_CA_FILE)
     if [[ -n $authorities ]]; then

@@ -70,7 +70,7 @@ runlane sign-in > link.txt
 """
 MAX_WORKER_BYTES = 100_000_000
 SMALL_APPLICATION = """
-from runlane_sdk import Client, Workflow, task
+from runlane_sdk import Client, Workflow, current_step, task
 
 audit = Workflow("audit")
 
@@ -83,10 +83,13 @@ def name() -> str:
     return "shop.example.test"
 
 @audit.step
-def found(name: str) -> list[int]:
+def found(name: str) -> int:
     client = Client()
-    lists = client.hosts(search=name), client.services(port=80), client.findings(severity="high")
-    return [len(list(each)) for each in lists]
+    filters = {"search": name, "port": 80, "product": "nginx", "run": current_step().run_id}
+    lists = [client.findings(severity="high", check="exposed-env", cve="CVE-2099-1000", exploited=True)]
+    for read in (client.hosts, client.services, client.findings):
+        lists += [read(**{key: value}) for key, value in filters.items()]
+    return sum(len(list(each)) for each in lists)
 """
 CALL_SMALL_APPLICATION = """
 import time
@@ -101,7 +104,7 @@ RUN_SMALL_WORKER = """
 runlane up --detach --no-feeds
 OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:9 OTEL_EXPORTER_OTLP_TIMEOUT=1 RUNLANE_METRICS_PORT={port} \\
   small/bin/runlane worker queue --app shop --python small/bin/python &
-timeout 180 small/bin/python call.py    # Prints: 42 [0, 0, 0]
+timeout 180 small/bin/python call.py    # Prints: 42 0
 small/bin/runlane admin serve api 2>&1 || true    # Prints: needs Runlane's extra `server`
 """
 

@@ -125,7 +125,7 @@ def test_tasks_get_their_own_variables_but_no_setting_of_the_server(clone: Path)
     withheld = (
         "RUNLANE_DATABASE_DIRECT_URL=c\n export runlane_temporal_api_key = d\nOTEL_EXPORTER_OTLP_HEADERS=e\n"
     )
-    (clone / ".env").write_text(withheld + kept)
+    (clone / ".env").write_text(f"{withheld}{kept}PIP_INDEX_URL=f\n")
 
     run(clone, "bash", "-c", ". deploy/common.sh && deploy/make-secrets.sh && write_worker_files")
 
