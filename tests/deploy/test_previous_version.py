@@ -61,7 +61,7 @@ def build_application(site: Installation, release: str) -> None:
 
 
 def read_commands(heading: str) -> str:
-    return re.findall(r"```sh\n(.*?)```", GUIDE.partition(f"# {heading}\n")[2], re.DOTALL)[0]
+    return str(re.findall(r"```sh\n(.*?)```", GUIDE.partition(f"# {heading}\n")[2], re.DOTALL)[0])
 
 
 def call_everywhere(site: Installation, task: str) -> set[object]:
