@@ -151,6 +151,7 @@ def test_doctor_passes_on_a_scan_worker_and_finds_the_templates(site: Installati
 
 def test_repeated_installation_scales_the_workers_and_keeps_the_keys(site: Installation) -> None:
     secrets = {path: path.read_bytes() for path in (site.folder / "deploy/secrets").iterdir()}
+    del secrets[site.folder / "deploy/secrets/tasks.env"]  # It follows .env.
     site.configure(SCAN_WORKERS="2")
 
     site.run("deploy/install.sh")
