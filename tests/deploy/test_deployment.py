@@ -73,6 +73,9 @@ def test_one_command_leads_to_the_console(site: Installation, tmp_path: Path) ->
         # Makes the workers upload their results.
         RUNLANE_MAX_INLINE_RESULT_BYTES="0",
         BILLING_TOKEN="for-the-tasks",
+        # The tasks' worker gets the first file in another way, and must not ask for the second.
+        RUNLANE_CA_FILE="/etc/runlane/proxy-ca.pem",
+        RUNLANE_OUTBOUND_CA_FILE="/etc/runlane/proxy-ca.pem",
     )
 
     link = site.run(
@@ -148,6 +151,7 @@ def test_doctor_passes_on_a_scan_worker_and_finds_the_templates(site: Installati
 
 def test_repeated_installation_scales_the_workers_and_keeps_the_keys(site: Installation) -> None:
     secrets = {path: path.read_bytes() for path in (site.folder / "deploy/secrets").iterdir()}
+    del secrets[site.folder / "deploy/secrets/tasks.env"]  # It follows .env.
     site.configure(SCAN_WORKERS="2")
 
     site.run("deploy/install.sh")
@@ -173,6 +177,24 @@ def test_local_workers_scan_with_nmap_and_a_sandboxed_browser(site: Installation
 
 
 def test_users_task_runs_with_its_dependency(site: Installation) -> None:
+    assert _run_task(site) == "mice"
+
+
+def test_users_tasks_hold_only_their_credential_and_reach_only_two_servers(site: Installation) -> None:
+    container = "runlane-worker-tasks-1"
+
+    assert site.find_secrets(container) == {"runlane_database_worker_url"}
+    assert site.find_open_ports(container) == {"postgres:5432", "api:8300"}
+    assert site.compose("exec", "worker-tasks", "printenv", "BILLING_TOKEN") == "for-the-tasks"
+
+
+def test_users_task_runs_after_its_password_is_rotated(site: Installation) -> None:
+    file = site.folder / "deploy/secrets/runlane_database_worker_url"
+    before = file.read_text()
+
+    site.run("deploy/rotate.sh", "tasks")
+
+    assert file.read_text() != before
     assert _run_task(site) == "mice"
 
 
@@ -204,6 +226,10 @@ def test_second_clone_does_not_take_over_the_containers(site: Installation, tmp_
 
 def test_backup_restores_in_a_new_clone_without_the_volumes(site: Installation, tmp_path: Path) -> None:
     data = _read_data(site)
+    site.run_sql(
+        "CREATE TABLE orders (id int); GRANT SELECT ON orders TO runlane_worker;"
+        "GRANT INSERT ON orders TO runlane_worker_tasks"
+    )
     backup = site.run("deploy/backup.sh", tmp_path / "backup")
     assert "--replace" in site.fail("deploy/restore.sh", backup)
     site.compose("down", "--volumes")
@@ -218,6 +244,12 @@ def test_backup_restores_in_a_new_clone_without_the_volumes(site: Installation, 
     assert re.search(r"✗ work queue .* restored --release", doctor.stdout)
     site.run("deploy/runlane", "admin", "restored", "--release")
     assert _read_data(site) == data
+    for privilege in ("SELECT", "INSERT"):
+        assert (
+            site.run_sql(f"SELECT has_table_privilege('runlane_worker_tasks', 'orders', '{privilege}')")
+            == "t"
+        )
+    assert _run_task(site) == "mice"
     _scan_intranet(site)
 
 
@@ -244,10 +276,9 @@ def test_upgrade_migrates_and_rollback_keeps_the_data(site: Installation) -> Non
 
 
 def test_failed_start_names_the_service_and_the_reason(site: Installation) -> None:
-    override = "services: {worker-queue: {environment: {RUNLANE_WORK_APPS: wrods}}}"
-    (site.folder / "docker-compose.override.yml").write_text(override)
+    site.configure(RUNLANE_WORK_APPS="wrods")
 
-    assert re.search(r"== worker-queue: .*wrods", site.fail("deploy/install.sh"), re.DOTALL)
+    assert re.search(r"== worker-tasks: .*wrods", site.fail("deploy/install.sh"), re.DOTALL)
 
 
 def _sign_in(site: Installation, link: str, cookies: Path) -> str:
