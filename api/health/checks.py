@@ -49,6 +49,7 @@ from runlane.maintenance import db_health
 from runlane.maintenance.model import DAY, MINUTE, SWEEPS
 from runlane.registry.fleet.service import Refusal, WorkerStatus
 from runlane.settings import DIRECT_URL_REQUIRED, Settings, variable
+from runlane.work.registry import BUILT_IN
 from runlane.workspaces.api_keys import Permission
 from workflows.schedule_reconciliation import find_drift
 from workflows.sweep_schedules import (
@@ -370,6 +371,8 @@ async def _check_work_queue(site: Installation) -> str:
         for each in site.snapshot.unclaimed_kinds
     ]
     remedy = "Start `runlane worker queue` with their handlers (--app) and queue (--queue), or cancel them."
+    if any(each.kind in BUILT_IN for each in site.snapshot.unclaimed_kinds):
+        remedy = "Start `runlane worker queue` without --app, which runs Runlane's own tasks."
     _fail_if_any([*problems, *unclaimed], remedy if unclaimed else "")
     return "Every due item has a worker."
 

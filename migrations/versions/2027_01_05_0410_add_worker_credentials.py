@@ -64,8 +64,8 @@ _EXPIRES_SOON = "live_until < statement_timestamp() + interval '5 minutes'"
 
 _READ_ONLY = """
   workflow_definitions workspace_releases release_tasks worker_releases pauses
-  jobs job_error_logs run_steps run_needs sent_values
-  targets projects project_assets assets asset_addresses host_marks asset_services technologies http_responses
+  jobs job_error_logs run_steps run_needs run_targets run_hosts sent_values
+  targets projects project_assets assets asset_addresses host_marks asset_services technologies
   ports service_checks run_observations vulnerabilities finding_locations host_summaries pending_summary_hosts
 """.split()  # noqa: SIM905
 

@@ -1,7 +1,6 @@
 # ruff: noqa: S608  # SQL interpolates only the names of tables and columns.
 """What a step can do with its worker's credential. Each privilege must be on a list here, with its reason."""
 
-import asyncio
 import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -62,9 +61,9 @@ ALLOWED: Final = {
     **dict.fromkeys(("jobs", "job_error_logs", "run_steps", "run_needs", "sent_values"), "SELECT"),
     # A task lists hosts, services and findings, with the names of the findings' assignees.
     **dict.fromkeys(("targets", "projects", "project_assets", "assets", "asset_addresses"), "SELECT"),
-    **dict.fromkeys(("host_marks", "asset_services", "technologies", "service_checks"), "SELECT"),
+    **dict.fromkeys(("host_marks", "ports", "asset_services", "technologies", "service_checks"), "SELECT"),
     **dict.fromkeys(("run_observations", "vulnerabilities", "finding_locations", "members"), "SELECT"),
-    **dict.fromkeys(("host_summaries", "pending_summary_hosts", "http_responses"), "SELECT"),
+    **dict.fromkeys(("host_summaries", "pending_summary_hosts", "run_targets", "run_hosts"), "SELECT"),
 }
 ONLY_COLUMNS: Final = {
     ("job_histories", "UPDATE"): {"validation", "added_defaults"},
@@ -339,10 +338,11 @@ async def test_task_reads_the_same_inventory_as_the_server(
     await populate(api, caller)
     value = api.pool.fetchval
     await api.pool.execute("UPDATE vulnerabilities SET assignee_id = (SELECT id FROM members LIMIT 1)")
+    await api.pool.execute("UPDATE targets SET tags = '{shop}'")
     host, target = await value("SELECT value FROM assets"), await value("SELECT value FROM targets")
     run_id: UUID = await value("SELECT run_id FROM run_observations")
     filters: list[dict[str, Any]] = [
-        *({}, {"target": target}, {"host": host}, {"host": "127.0.0.0/8"}, {"tag": "any"}, {"port": 443}),
+        *({}, {"target": target}, {"host": host}, {"host": "127.0.0.0/8"}, {"tag": "shop"}, {"port": 443}),
         *({"project": await value("SELECT name FROM projects")}, {"run": run_id}, {"selected_by": run_id}),
         *({"product": "nginx"}, {"search": host[:4]}, {"search": "127.0.0.1"}),
     ]
@@ -350,11 +350,7 @@ async def test_task_reads_the_same_inventory_as_the_server(
     requests.append(("findings", {"severity": "high", "check": "a", "cve": "CVE-2020-1", "exploited": True}))
 
     async def read(pool: Pool, request: tuple[str, dict[str, Any]]) -> object:
-        (page,) = await asyncio.gather(
-            task_functions._read(CallContext(pool, caller.workspace_id, uuid4()), request),
-            return_exceptions=True,
-        )
-        return repr(page)
+        return await task_functions._read(CallContext(pool, caller.workspace_id, uuid4()), request)
 
     for request in requests:
         assert await read(step.pool, request) == await read(api.pool, request), request
