@@ -5,7 +5,7 @@ import re
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -151,33 +151,34 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         seeded = await _seed(options, settings)
         if manifests := [command.manifest for command in commands.values()]:
             await register_connectors(settings, UUID(seeded.profile.workspace_id), manifests)
-        worker_url = settings.database_worker_url
-        if options.workspaces or (settings.work_apps and not worker_url):
+        if options.workspaces or (settings.work_apps and not settings.database_worker_url):
             worker_url = await ensure_local_credential(settings, stack.folder, options.workspaces)
+            stack.export({"RUNLANE_DATABASE_WORKER_URL": worker_url})
+            settings = settings.model_copy(update={"database_worker_url": worker_url})
+        names = options.processes
         if settings.work_apps:
-            await _check_application(settings, options.python, worker_url)
-        await _start_processes(stack, options, seeded, worker_url if settings.work_apps else "")
+            await _check_application(settings, options.python)
+            names += (BUILT_IN_WORKER,) if "work" in names else ()
+        await _start_processes(stack, replace(options, processes=names), seeded)
         yield Platform(stack, settings, seeded.profile)
 
 
-async def _check_application(settings: Settings, python: str, worker_url: str) -> None:
+async def _check_application(settings: Settings, python: str) -> None:
     """Raise the application's errors here, because otherwise only its worker's log would have them."""
     program = await load_configured_application(settings, python)
+    worker_url = settings.database_worker_url
     async with open_connection(worker_url) as conn:
         scope = await load_own_scope(conn)
     async with open_transaction(settings.database_system_url, "runlane-cli") as conn:
         await try_out(conn, program, scope, urlsplit(worker_url).username or "")
 
 
-async def _start_processes(stack: Stack, options: PlatformOptions, seeded: Seeded, worker_url: str) -> None:
-    """Start the processes. `worker_url` is the credential of the application's worker, if there is one."""
-    has_two_workers = worker_url and "work" in options.processes
-    names = (*options.processes, BUILT_IN_WORKER) if has_two_workers else options.processes
+async def _start_processes(stack: Stack, options: PlatformOptions, seeded: Seeded) -> None:
     try:
         async with asyncio.TaskGroup() as group:
             group.create_task(stack.start_temporal_ui(), name="start-temporal-ui")
-            for name in names:
-                spec = _spec(name, stack, options, seeded, worker_url)
+            for name in options.processes:
+                spec = _spec(name, stack, options, seeded)
                 group.create_task(stack.start_process(spec), name=f"start-{name}")
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
@@ -199,9 +200,7 @@ async def _seed(options: PlatformOptions, settings: Settings) -> Seeded:
     return seeded
 
 
-def _spec(
-    name: str, stack: Stack, options: PlatformOptions, seeded: Seeded, worker_url: str = ""
-) -> ProcessSpec:
+def _spec(name: str, stack: Stack, options: PlatformOptions, seeded: Seeded) -> ProcessSpec:
     profile = seeded.profile
     port = str(stack.port("api"))
     env = {"RUNLANE_API_URL": profile.api_url, "RUNLANE_API_PORT": port, "PYTHONUNBUFFERED": "1"}
@@ -216,7 +215,8 @@ def _spec(
         ready = partial(check_listening, settings.gateway_port)
     elif name == BUILT_IN_WORKER:
         env["RUNLANE_WORK_APPS"] = ""
-    elif name == "work" and worker_url:
+    elif name == "work" and settings.work_apps:
+        worker_url = settings.database_worker_url
         ready = partial(_check_deployed, settings, datetime.now(UTC)) if "api" in options.processes else None
         env |= dict.fromkeys(SERVER_ONLY_VARIABLES, "")
         env["RUNLANE_DATABASE_WORKER_URL"] = worker_url

@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
+from runlane.cli.local_credential import ensure_local_credential
+from runlane.work.credentials import WorkspaceChoice
 from tests.chaos import partition_tasks
 from tests.e2e.installation import RUN_LIMIT_S, Installation, open_installation, until
 from tests.support.paths import ROOT
@@ -92,7 +94,8 @@ class _Scenario:
 
     @asynccontextmanager
     async def start_worker(self, name: str, number: int) -> AsyncIterator[Host]:
-        url = self._installation.platform.settings.database_system_url
+        settings = self._installation.platform.settings
+        url = await ensure_local_credential(settings, settings.state_dir, WorkspaceChoice())
         database = urlsplit(url)
         online = "SELECT count(answered_at) FROM release_workers WHERE live_until > now()"
         before = await self._pool.fetchval(online)
@@ -103,7 +106,7 @@ class _Scenario:
         async with _open_namespace(name, number) as (host, address), serve_tcp(relay, host=address) as port:
             environment = {
                 "PATH": os.environ["PATH"],
-                "RUNLANE_DATABASE_SYSTEM_URL": url.replace(
+                "RUNLANE_DATABASE_WORKER_URL": url.replace(
                     database.netloc.split("@")[-1], f"{address}:{port}"
                 ),
                 "RUNLANE_STATE_DIR": str(self._folder / name),

@@ -20,6 +20,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from runlane.bridge.bus.checkpoints import get_bus_status
 from runlane.cli.client import ApiClient
 from runlane.cli.lab_scan import read_inventory, start_scan
+from runlane.cli.local_credential import ensure_local_credential
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.clients.storage import Storage
 from runlane.core import names
@@ -34,6 +35,7 @@ from runlane.processes.temporal_workers import connect_temporal
 from runlane.registry.lifecycle.states import JOBS, RUNS
 from runlane.scanning.worker.config import engine_url
 from runlane.scanning.worker.confinement import marked_processes
+from runlane.work.credentials import WorkspaceChoice
 from runlane.workspaces.service import allow_networks
 from tests.e2e import leftovers
 from tests.replay.description import describe
@@ -230,7 +232,9 @@ class Installation:
         known = await self.pool.fetchval("SELECT array(SELECT worker FROM release_workers)")
         has_new = "SELECT EXISTS (SELECT FROM worker_releases WHERE worker <> ALL ($1))"
         settings: dict[str, Any] = {"work_apps": apps, "work_app_dir": folder, "work_app_name": name}
-        async with queue_worker(self.platform.settings, **settings):
+        own = self.platform.settings
+        url = await ensure_local_credential(own, own.state_dir, WorkspaceChoice(is_all=True))
+        async with queue_worker(own, database_worker_url=url, **settings):
             await until(lambda: self.pool.fetchval(has_new, known), RUN_LIMIT_S)
             yield
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import asyncpg
 from redis.asyncio import Redis
 
+from runlane.local.embedded.postgres import SUPERUSER
 from runlane.local.embedded.supervisor import Stack
 from tests.support.servers.nginx import run_nginx
 from tests.support.servers.pgbouncer import run_pgbouncer
@@ -36,9 +37,10 @@ async def open_managed_services(folder: Path, authority: Authority) -> AsyncIter
             client_ca_file=authority.ca_file,
             api_key=_TEMPORAL_API_KEY,
         )
+        roles = [urls.database_api, urls.database_system, str(stack.database_admin)]
         with (
             run_nginx(folder / "nginx", fronts),
-            run_pgbouncer([urls.database_api, urls.database_system], server, pool_size=12) as pooler,
+            run_pgbouncer(roles, server, pool_size=12, auth_user=SUPERUSER) as pooler,
         ):
             yield {
                 "RUNLANE_CA_FILE": str(authority.ca_file),

@@ -11,6 +11,7 @@ from runlane.cli.platform import PROCESSES, SERVER_ONLY_VARIABLES
 from runlane.core.processes import python_argv
 from runlane.local.embedded.fork_server import ForkServer
 from runlane.local.embedded.processes import ProcessSpec
+from runlane.work.credentials import build_url, split_url
 from tests.chaos import work_kinds
 from tests.e2e.installation import (
     LARGER_BATCHES,
@@ -49,6 +50,10 @@ class Replicas:
 
     async def add(self, process: str, name: str, env: dict[str, str]) -> None:
         argv = python_argv("runlane.cli", *PROCESSES[process])
+        if process == "work":
+            settings = self.installation.platform.settings
+            direct_url = build_url(settings.database_direct_url, *split_url(settings.database_worker_url))
+            env = {**env, "RUNLANE_DATABASE_DIRECT_URL": direct_url}
         await self.installation.platform.stack.start_process(ProcessSpec(name, argv, env))
         await self._wait_for_startup(process, name, 1)
 

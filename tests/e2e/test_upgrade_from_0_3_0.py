@@ -11,6 +11,8 @@ import pytest
 
 from runlane.cli.errors import CommandError
 from runlane.db.commands import nudge_runs
+from runlane.db.connection import open_connection
+from runlane.local.embedded.urls import running_environment
 from runlane.maintenance.migrate import get_revision, head
 from runlane.maintenance.upgrade_check import PREVIOUS_REVISION, PREVIOUS_VERSION
 from tests.e2e.installation_client import LIMIT_S
@@ -312,3 +314,62 @@ async def test_open_runs_finish_once_after_the_upgrade_and_after_a_rollback(tmp_
         async with run_up(folder, old_python, **settings) as old:
             await finish_work(old, work)
             await check_work_was_done_once(old, work)
+
+
+TENANT_APPLICATION = """
+from runlane_sdk import Statement, Workflow, current_context, task
+
+ADD = Statement("INSERT INTO shop.invoices (workspace_id) VALUES ($1)")
+COUNT = Statement("UPDATE public.totals SET invoices = invoices + 1")
+
+@task
+def bill() -> None:
+    context = current_context()
+    context.commit(ADD, [context.item.workspace_id])
+    context.commit(COUNT, [])
+
+nightly = Workflow("nightly", cron="0 3 * * *", workspace="*")
+nightly.step(bill)
+"""
+_OWN_TABLES = """
+CREATE SCHEMA shop;
+CREATE TABLE shop.invoices (number serial, workspace_id uuid);
+CREATE TABLE public.totals AS SELECT 0 AS invoices, 'private' AS note;
+GRANT USAGE ON SCHEMA shop TO runlane_system;
+GRANT INSERT, SELECT ON shop.invoices TO runlane_system;
+GRANT USAGE ON SEQUENCE shop.invoices_number_seq TO runlane_system;
+GRANT SELECT (invoices), UPDATE (invoices) ON public.totals TO runlane_system;
+"""
+_SCHEDULES = "SELECT id, workspace_id, version FROM schedules WHERE deleted_at IS NULL ORDER BY id"
+_WORKER_CAN_READ = "SELECT has_column_privilege('runlane_worker', $1::text, $2::text, 'SELECT')"
+
+
+@pytest.mark.timeout(600)
+async def test_all_workspaces_are_still_served_and_commit_keeps_its_grants(tmp_path: Path) -> None:
+    folder = tmp_path / "state"
+    install_release(tmp_path / "release", PREVIOUS_VERSION, RELEASE_COMMIT)
+    (tmp_path / "shop.py").write_text(TENANT_APPLICATION)
+    settings = {"RUNLANE_WORK_APP_DIR": str(tmp_path), "RUNLANE_WORK_APPS": "shop"}
+    async with run_up(folder, str(tmp_path / "release/bin/python"), **settings) as old:
+        await old.command("admin", "workspace", "create", "second")
+        async with open_connection(running_environment(folder)["RUNLANE_DATABASE_URL"]) as owner:
+            await owner.execute(_OWN_TABLES)
+            for workspace in ("default", "second"):
+                await owner.execute("SELECT runlane_enqueue($1, 'shop.bill', delay => '1 day')", workspace)
+        await old.wait_for("SELECT count(*) = 2 FROM schedules")
+        schedules = await old.pool.fetch(_SCHEDULES)
+
+    async with run_up(folder, sys.executable, **settings) as new:
+        await new.pool.execute("UPDATE work_items SET run_after = now()")
+        await new.post(f"/schedules/{schedules[0]['id']}/run")
+
+        await new.wait_for("SELECT invoices = 3 FROM totals")
+        assert await new.pool.fetchval("SELECT count(DISTINCT workspace_id) FROM shop.invoices") == 2
+        assert await new.pool.fetch(_SCHEDULES) == schedules
+        served = (
+            "SELECT count(*) FROM worker_releases JOIN release_workers USING (worker) WHERE code IS NOT NULL"
+        )
+        assert await new.pool.fetchval(served) == 2
+        for table, column in (("totals", "note"), ("api_keys", "name"), ("audit_events", "type")):
+            assert not await new.pool.fetchval(_WORKER_CAN_READ, table, column)
+        assert "system role" not in await new.command("doctor")

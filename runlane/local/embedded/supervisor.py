@@ -106,7 +106,7 @@ class Stack:
                 elif preload and sys.platform == "linux":
                     stack._start_fork_server(preload)
                 await stack._start_servers()
-                write_private(environment_file(folder), json.dumps(stack.environment(), indent=1).encode())
+                stack.export({})
                 yield stack
             finally:
                 await stack._close()
@@ -137,6 +137,11 @@ class Stack:
         for service in self._services.values():
             values |= service.environment()
         return values
+
+    def export(self, variables: Mapping[str, str]) -> None:
+        """Add variables to `environment`, and write them all to the file that other commands read."""
+        self._env = {**self._env, **variables}
+        write_private(environment_file(self.folder), json.dumps(self.environment(), indent=1).encode())
 
     def port(self, name: str) -> int:
         """Return RUNLANE_<NAME>_PORT, or else the loopback port that was picked and saved for `name`."""

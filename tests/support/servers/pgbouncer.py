@@ -43,12 +43,17 @@ class PgBouncer:
 
 @contextmanager
 def run_pgbouncer(
-    urls: Sequence[str], identity: Identity | None = None, pool_size: int = 3
+    urls: Sequence[str], identity: Identity | None = None, pool_size: int = 3, auth_user: str = ""
 ) -> Iterator[PgBouncer]:
-    """Serve the roles of `urls`, or skip the test without PgBouncer. With `identity`, TLS is required."""
+    """Serve the roles of `urls`, or skip the test without PgBouncer. With `identity`, TLS is required.
+
+    `auth_user` is one of those roles, with which PgBouncer looks up all others.
+    """
     program, port = require_program("pgbouncer"), free_port()
     config = _CONFIG.format(server=urlsplit(urls[0]), host=LOOPBACK, port=port, pool_size=pool_size)
     files = {"users.txt": "".join(f'"{url.username}" "{url.password}"\n' for url in map(urlsplit, urls))}
+    if auth_user:
+        config += f"auth_user = {auth_user}\n"
     if identity is not None:
         config += _TLS
         files |= {"cert.pem": identity.cert_file.read_text(), "key.pem": identity.key_file.read_text()}
