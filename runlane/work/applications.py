@@ -38,11 +38,11 @@ _LOCK: Final = "work_kinds"
 
 _FIND_CLASH: Final = f"""
 SELECT k.name, k.spec ->> 'application' AS owner, s ->> 'application' AS other
-FROM unnest($1::jsonb[]) AS s JOIN work_kinds k ON k.name = s ->> 'name'
-WHERE {overlaps_sql("k.workspace_ids", "$2::uuid[]")}
+FROM unnest($specs::jsonb[]) AS s JOIN work_kinds k ON k.name = s ->> 'name'
+WHERE {overlaps_sql("k.workspace_ids", "$scope::uuid[]")}
   AND CASE WHEN k.spec -> 'application' <> s -> 'application' THEN k.live_until > statement_timestamp()
     OR EXISTS (SELECT FROM work_items w WHERE w.kind = k.name AND w.ended_at IS NULL
-                 AND {serves_sql("k", "w.workspace_id")} AND (w.workspace_id = ANY ($2)) IS NOT FALSE) END
+                 AND {serves_sql("k", "w.workspace_id")} AND (w.workspace_id = ANY ($scope)) IS NOT FALSE) END
 LIMIT 1
 """
 
@@ -50,9 +50,9 @@ LIMIT 1
 _FIND_OTHER_FUNCTIONS: Final = f"""
 SELECT k.name, k.spec ->> 'function' AS owner, s ->> 'function' AS other,
   k.live_until > statement_timestamp() AS is_live
-FROM unnest($1::jsonb[]) AS s JOIN work_kinds k ON k.name = s ->> 'name'
-WHERE k.spec -> 'application' = s -> 'application' AND {overlaps_sql("k.workspace_ids", "$3::uuid[]")}
-  AND NOT (k.modules <@ $2::text[] OR k.modules @> $2::text[])
+FROM unnest($specs::jsonb[]) AS s JOIN work_kinds k ON k.name = s ->> 'name'
+WHERE k.spec -> 'application' = s -> 'application' AND {overlaps_sql("k.workspace_ids", "$scope::uuid[]")}
+  AND NOT (k.modules <@ $modules::text[] OR k.modules @> $modules::text[])
   AND (SELECT count(DISTINCT path) = 3 AND every(path <> '') FROM unnest(ARRAY[
     k.name, split_part(k.spec ->> 'function', ':', -1), split_part(s ->> 'function', ':', -1)]) AS path)
 """
@@ -61,17 +61,19 @@ WHERE k.spec -> 'application' = s -> 'application' AND {overlaps_sql("k.workspac
 _REGISTER: Final = f"""
 INSERT INTO work_kinds (name, spec, worker, modules, lanes, registered_at, live_until, triggered_since,
   signature, workflow, workspace_ids)
-SELECT s ->> 'name', s, $2, $3, $4,
+SELECT s ->> 'name', s, $worker, $modules, $queues,
   (SELECT coalesce(min(k.registered_at), statement_timestamp()) FROM work_kinds k
-   WHERE k.name = s ->> 'name' AND k.spec = s AND {overlaps_sql("k.workspace_ids", "$8::uuid[]")}),
-  statement_timestamp() + $5::interval,
+   WHERE k.name = s ->> 'name' AND k.spec = s AND {overlaps_sql("k.workspace_ids", "$scope::uuid[]")}),
+  statement_timestamp() + $live_for::interval,
   CASE WHEN s ->> 'cron' IS NOT NULL OR s -> 'on' <> '[]' THEN (
     SELECT coalesce(min(k.triggered_since), statement_timestamp()) FROM work_kinds k
     WHERE k.name = s ->> 'name' AND k.spec -> 'cron' = s -> 'cron'
-      AND k.spec -> 'time_zone' = s -> 'time_zone' AND {overlaps_sql("k.workspace_ids", "$8::uuid[]")}
+      AND k.spec -> 'time_zone' = s -> 'time_zone'
+      AND {overlaps_sql("k.workspace_ids", "$scope::uuid[]")}
   ) END,
-  signature, workflow, $8
-FROM unnest($1::jsonb[], $6::text[], $7::text[]) AS declared (s, signature, workflow)
+  signature, workflow, $scope
+FROM unnest($specs::jsonb[], $signatures::text[], $workflows::text[])
+  AS declared (s, signature, workflow)
 ON CONFLICT (name, worker) DO UPDATE SET live_until = excluded.live_until,
   workspace_ids = excluded.workspace_ids
 RETURNING old.live_until IS NULL OR old.live_until < statement_timestamp() AS has_started
@@ -134,12 +136,12 @@ SELECT name, live_until, spec -> 'on' <> '[]' AS had_events, lost
 FROM (TABLE removed UNION ALL TABLE narrowed) k
 """
 
-# The items that were enqueued only in case a stopped version ($2, stopped at $3) would return.
+# The items that were enqueued only in case a stopped version would return.
 _FIND_UNSUBSCRIBED: Final = f"""
 SELECT w.id FROM work_items w JOIN work_item_details d ON d.workspace_id = w.workspace_id AND d.item_id = w.id
-WHERE w.workspace_id = $1 AND {runnable_sql("w")} AND w.kind = $2 AND w.created_at >= $3
-  AND d.provenance ? 'on' AND NOT EXISTS (
-    SELECT FROM work_kinds k WHERE k.name = $2 AND {serves_sql("k", "$1")}
+WHERE w.workspace_id = $workspace_id AND {runnable_sql("w")} AND w.kind = $name
+  AND w.created_at >= $stopped_at AND d.provenance ? 'on' AND NOT EXISTS (
+    SELECT FROM work_kinds k WHERE k.name = $name AND {serves_sql("k", "$workspace_id")}
       AND k.spec -> 'on' ?| ARRAY(SELECT jsonb_array_elements_text(d.provenance -> 'on')))
 """
 
@@ -177,8 +179,18 @@ async def register_kinds(
     workflows = [value.pop("workflow") for value in values]
     for value in values:
         value["lane"] = value.pop("queue")  # The key that the SQL function for enqueueing reads.
+    parameters = {
+        "specs": values,
+        "worker": worker,
+        "modules": modules,
+        "queues": queues,
+        "live_for": LIVE_FOR,
+        "signatures": signatures,
+        "workflows": workflows,
+        "scope": scope,
+    }
     await locks.lock(conn, _LOCK)
-    if clash := await conn.fetchrow(_FIND_CLASH, values, scope):
+    if clash := await conn.fetchrow(*query.to_sql(_FIND_CLASH, **parameters)):
         name, owner, other = clash
         raise Invalid(
             f"Task {name} belongs to the application {owner!r}, so {other!r} cannot define it. Give it "
@@ -186,15 +198,14 @@ async def register_kinds(
             "that application.",
             code="kind.application",
         )
-    for name, owner, other, is_live in await conn.fetch(_FIND_OTHER_FUNCTIONS, values, modules, scope):
+    for name, owner, other, is_live in await query.fetch_records(conn, _FIND_OTHER_FUNCTIONS, **parameters):
         if is_live or (directory and _still_defines(directory, owner, name)):
             raise Invalid(
                 f"The name {name} belongs to {owner}, so {other} needs another name. If the function has "
                 "moved, keep the earlier --app modules, or stop their workers first.",
                 code="kind.application",
             )
-    arguments = (values, worker, modules, queues, LIVE_FOR, signatures, workflows, scope)
-    if any(await query.fetch_values(conn, _REGISTER, *arguments)):
+    if any(await query.fetch_values(conn, _REGISTER, **parameters)):
         await query.execute(conn, _NOTIFY)
     await remove_replaced(conn, worker)
 
@@ -223,7 +234,9 @@ def _still_defines(directory: Path, function: str, name: str) -> bool:
 
 async def _cancel_unsubscribed(conn: Connection, workspace_id: UUID, name: str, stopped_at: datetime) -> None:
     audit = AuditContext(reason="No deployed version of the task subscribes to this event.")
-    ids = await query.fetch_values(conn, _FIND_UNSUBSCRIBED, workspace_id, name, stopped_at)
+    ids = await query.fetch_values(
+        conn, _FIND_UNSUBSCRIBED, workspace_id=workspace_id, name=name, stopped_at=stopped_at
+    )
     for start in range(0, len(ids), CHUNK_SIZE):
         await cancel_items(conn, workspace_id, ItemSelector(tuple(ids[start : start + CHUNK_SIZE])), audit)
 

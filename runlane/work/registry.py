@@ -56,12 +56,15 @@ SELECT k.spec::text, k.live_until > statement_timestamp() AS is_live, k.workflow
 WHERE {condition} ORDER BY least(k.live_until, statement_timestamp()) DESC, k.registered_at DESC"""
 
 
-_ALL_VERSIONS: Final = _versions_sql(serves_sql("k", "$1"))
-_VERSIONS_BY_NAME: Final = _versions_sql(f"{serves_sql('k', '$1')} AND k.name = ANY ($2::text[])")
-_OWN_VERSIONS: Final = _versions_sql("k.worker = $1")
+_ALL_VERSIONS: Final = _versions_sql(serves_sql("k", "$workspace_id"))
+_VERSIONS_BY_NAME: Final = _versions_sql(
+    f"{serves_sql('k', '$workspace_id')} AND k.name = ANY ($names::text[])"
+)
+_OWN_VERSIONS: Final = _versions_sql("k.worker = $worker")
 _PEER_VERSIONS: Final = _versions_sql(f"""EXISTS (
   SELECT FROM work_kinds own
-  WHERE own.worker = $1 AND own.name = k.name AND {covers_sql("k.workspace_ids", "own.workspace_ids")})""")
+  WHERE own.worker = $worker AND own.name = k.name
+    AND {covers_sql("k.workspace_ids", "own.workspace_ids")})""")
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,16 +146,19 @@ async def load_kinds(
     `names` limits which application-defined kinds are loaded. The built-in kinds are always included.
     """
     if names is None:
-        rows = await query.fetch_all(conn, _ALL_VERSIONS, _VersionRow, workspace_id)
+        rows = await query.fetch_all(conn, _ALL_VERSIONS, _VersionRow, workspace_id=workspace_id)
     else:
-        rows = await query.fetch_all(conn, _VERSIONS_BY_NAME, _VersionRow, workspace_id, list(names))
+        rows = await query.fetch_all(
+            conn, _VERSIONS_BY_NAME, _VersionRow, workspace_id=workspace_id, names=list(names)
+        )
     return {**_combine_by_name(rows), **BUILT_IN}
 
 
 async def load_worker_kinds(conn: Connection, worker: str) -> list[RegisteredKind]:
     """Return the kinds that a worker has registered."""
     return [
-        parse_version(row.spec) for row in await query.fetch_all(conn, _OWN_VERSIONS, _VersionRow, worker)
+        parse_version(row.spec)
+        for row in await query.fetch_all(conn, _OWN_VERSIONS, _VersionRow, worker=worker)
     ]
 
 
@@ -161,7 +167,7 @@ async def load_peer_kinds(conn: Connection, worker: str) -> Mapping[str, AnyKind
 
     A worker applies one set of limits to all its workspaces, so a version for only some must not change it.
     """
-    return _combine_by_name(await query.fetch_all(conn, _PEER_VERSIONS, _VersionRow, worker))
+    return _combine_by_name(await query.fetch_all(conn, _PEER_VERSIONS, _VersionRow, worker=worker))
 
 
 def _combine_by_name(rows: Sequence[_VersionRow]) -> dict[str, RegisteredKind]:

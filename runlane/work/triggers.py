@@ -63,7 +63,7 @@ ORDER BY max(least(k.live_until, statement_timestamp())) DESC, max(k.registered_
 """
 
 
-_SUBSCRIPTIONS: Final = _triggers_sql("k.spec -> 'on' <> '[]'", "'*'", "s.id = ANY ($1::uuid[])")
+_SUBSCRIPTIONS: Final = _triggers_sql("k.spec -> 'on' <> '[]'", "'*'", "s.id = ANY ($workspace_ids::uuid[])")
 # A worker that sees only some of a version's workspaces cannot tell which is the oldest.
 _SCHEDULES: Final = _triggers_sql(
     f"k.spec ->> 'cron' IS NOT NULL AND {covers_sql(OWN_SCOPE, 'k.workspace_ids')}",
@@ -143,10 +143,10 @@ def _parse_valid_version(spec: str) -> KindSpec | None:
     return version
 
 
-async def _load_triggers(conn: Connection, statement: str, *arguments: object) -> list[_Trigger]:
+async def _load_triggers(conn: Connection, statement: str, **parameters: object) -> list[_Trigger]:
     return [
         _Trigger(row["workspace_id"], version, row["since"])
-        for row in await conn.fetch(statement, *arguments)
+        for row in await query.fetch_records(conn, statement, **parameters)
         if (version := _parse_valid_version(row["spec"]))
     ]
 
@@ -214,7 +214,7 @@ async def match_events(
     by_workspace = defaultdict(list)
     for event in events:
         by_workspace[event.facts.workspace_id].append(event)
-    triggers = await _load_triggers(conn, _SUBSCRIPTIONS, list(by_workspace))
+    triggers = await _load_triggers(conn, _SUBSCRIPTIONS, workspace_ids=list(by_workspace))
     # Otherwise a failing task that handles failures would start itself forever.
     failed = list_patterns("work_item.failed")
     loops = [

@@ -28,8 +28,8 @@ class QueueWorker:
 
 
 _FOREIGN_STEPS: Final = f"""
-SELECT name FROM work_kinds k WHERE workflow <> '' AND {serves_sql("k", "$1")} AND NOT EXISTS (
-  SELECT FROM workflow_definitions d WHERE d.workspace_id = $1 AND d.name = k.workflow
+SELECT name FROM work_kinds k WHERE workflow <> '' AND {serves_sql("k", "$workspace_id")} AND NOT EXISTS (
+  SELECT FROM workflow_definitions d WHERE d.workspace_id = $workspace_id AND d.name = k.workflow
     AND d.declaration -> 'application' = k.spec -> 'application')"""
 
 # A name without a host belongs to reloaded code, or to a check that 0.3.0 made at start-up.
@@ -37,14 +37,14 @@ _WORKERS: Final = f"""
 SELECT k.worker AS name, CASE WHEN is_live THEN 'online' ELSE 'offline' END AS status, modules, queues,
   coalesce(tasks, '{{}}') AS tasks,
   (SELECT count(*) FROM work_items w
-   WHERE w.workspace_id = $1 AND {running_sql("w")} AND w.worker = k.worker) AS running,
-  CASE WHEN is_live THEN live_until - $2::interval ELSE live_until END AS heartbeat_at
+   WHERE w.workspace_id = $workspace_id AND {running_sql("w")} AND w.worker = k.worker) AS running,
+  CASE WHEN is_live THEN live_until - $live_for::interval ELSE live_until END AS heartbeat_at
 FROM (
   SELECT worker, max(modules) AS modules, max(lanes) AS queues, max(live_until) AS live_until,
     max(live_until) > statement_timestamp() AS is_live,
     array_agg(name ORDER BY name) FILTER (
       WHERE (lanes = '{{}}' OR spec ->> 'lane' = ANY (lanes)) AND name NOT IN ({_FOREIGN_STEPS})) AS tasks
-  FROM work_kinds WHERE {serves_sql("work_kinds", "$1")} GROUP BY worker) k
+  FROM work_kinds WHERE {serves_sql("work_kinds", "$workspace_id")} GROUP BY worker) k
 WHERE is_live OR strpos(k.worker, '.') > 0
 ORDER BY is_live DESC, k.worker
 """
@@ -52,12 +52,12 @@ ORDER BY is_live DESC, k.worker
 
 async def list_queue_workers(conn: Connection, workspace_id: UUID) -> list[QueueWorker]:
     """Return the online workers, and then the offline ones that no successor has replaced yet."""
-    return await query.fetch_all(conn, _WORKERS, QueueWorker, workspace_id, LIVE_FOR)
+    return await query.fetch_all(conn, _WORKERS, QueueWorker, workspace_id=workspace_id, live_for=LIVE_FOR)
 
 
 async def list_foreign_steps(conn: Connection, workspace_id: UUID) -> set[str]:
     """Return the names of the step functions whose workflows are registered only in other workspaces."""
-    return set(await query.fetch_values(conn, _FOREIGN_STEPS, workspace_id))
+    return set(await query.fetch_values(conn, _FOREIGN_STEPS, workspace_id=workspace_id))
 
 
 async def list_unlimited_workers(conn: Connection) -> list[tuple[str, str]]:

@@ -46,19 +46,20 @@ _TASKS: Final = f"""
 SELECT DISTINCT ON (name) name, modules FROM (
   SELECT t.name, t.modules, r.created_at FROM release_tasks t
   JOIN workspace_releases r ON (r.workspace_id, r.name) = (t.workspace_id, t.release)
-  WHERE r.workspace_id = $1 AND r.application = $2
+  WHERE r.workspace_id = $workspace_id AND r.application = $application
   UNION ALL
   SELECT name, modules, registered_at FROM work_kinds k
-  WHERE spec ->> 'application' = $2 AND {serves_sql("k", "$1")}) known
+  WHERE spec ->> 'application' = $application AND {serves_sql("k", "$workspace_id")}) known
 ORDER BY name, created_at DESC
 """
 _OTHER_OWNER: Final = f"""
 SELECT name, declaration ->> 'application' FROM workflow_definitions
-WHERE workspace_id = $1 AND name = ANY ($3::text[]) AND declaration ->> 'application' <> $2
-  AND deleted_at IS NULL
+WHERE workspace_id = $workspace_id AND name = ANY ($workflows::text[])
+  AND declaration ->> 'application' <> $application AND deleted_at IS NULL
 UNION ALL
 SELECT name, spec ->> 'application' FROM work_kinds k
-WHERE name = ANY ($4::text[]) AND spec ->> 'application' <> $2 AND workflow = '' AND {serves_sql("k", "$1")}
+WHERE name = ANY ($tasks::text[]) AND spec ->> 'application' <> $application AND workflow = ''
+  AND {serves_sql("k", "$workspace_id")}
 LIMIT 1
 """
 _RUN_IDS: Final = f"""
@@ -159,9 +160,8 @@ async def check_candidate(conn: Connection, workspace_id: UUID, candidate: Candi
     loaded = {
         spec.definition["name"]: declare(application, candidate.modules, spec) for spec in candidate.workflows
     }
-    if owner := await conn.fetchrow(
-        _OTHER_OWNER, workspace_id, application, list(loaded), list(candidate.tasks)
-    ):
+    names = {"application": application, "workflows": list(loaded), "tasks": list(candidate.tasks)}
+    if owner := await conn.fetchrow(*query.to_sql(_OTHER_OWNER, workspace_id=workspace_id, **names)):
         detail = (
             f"{owner[0]} belongs to the application {owner[1]!r}, but this code is named {application!r}. "
             f"If it is a version of that application, set RUNLANE_WORK_APP_NAME={owner[1]}."
@@ -225,7 +225,12 @@ class _Check:
     async def run(self, conn: Connection) -> Findings:
         workspace_id = self._workspace_id
         application = self._release.application
-        self._modules = {row[0]: row[1] for row in await conn.fetch(_TASKS, workspace_id, application)}
+        self._modules = {
+            row[0]: row[1]
+            for row in await query.fetch_records(
+                conn, _TASKS, workspace_id=workspace_id, application=application
+            )
+        }
         names = list(self._modules)
         self._versions = await load_versions(conn, [workspace_id], application, names)
         runs = await conn.fetch(_RUN_IDS, workspace_id, application, names)

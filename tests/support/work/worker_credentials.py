@@ -12,7 +12,7 @@ from runlane.settings import Settings
 from runlane.work.credentials import _build_verifier, build_url
 
 NAMES: Final = ("everywhere", "production", "staging")
-_PASSWORD: Final = "only-for-tests"
+_PASSWORD: Final = "a-password-that-is-only-for-tests"
 
 CREATE_ROLES: Final = "SET scram_iterations = 1;" + "".join(
     f"""CREATE ROLE runlane_worker_{name} LOGIN PASSWORD '{_PASSWORD}';

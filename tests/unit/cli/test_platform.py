@@ -24,7 +24,10 @@ def test_local_scan_worker_inherits_no_server_credentials() -> None:
 )
 def test_queue_worker_gets_the_options_of_up(python: str, reload: bool, expected: tuple[str, ...]) -> None:
     spec = _spec(
-        "work", Mock(environment=dict), PlatformOptions(Path(), python=python, reload=reload), Mock()
+        "work",
+        Mock(environment=lambda: {"RUNLANE_WORK_APPS": "shop"}),
+        PlatformOptions(Path(), python=python, reload=reload),
+        Mock(),
     )
 
     assert spec.argv == python_argv("runlane.cli", *PROCESSES["work"], *expected)
@@ -37,3 +40,16 @@ def test_container_limit_follows_the_slots(toolsets: str, expected: int) -> None
 
     assert containers is not None
     assert containers.max_concurrent == expected
+
+
+def test_application_worker_gets_only_its_credential() -> None:
+    url = "postgresql://runlane_worker_local:secret@db/runlane"
+    environment = {"RUNLANE_WORK_APPS": "shop", "RUNLANE_DATABASE_WORKER_URL": url}
+    stack = Mock(environment=lambda: environment)
+
+    own, built_in = (_spec(name, stack, PlatformOptions(Path()), Mock()) for name in ("work", "built-in"))
+
+    assert {name: own.env[name] for name in SERVER_ONLY_VARIABLES if own.env[name]} == {
+        "RUNLANE_DATABASE_WORKER_URL": url
+    }
+    assert built_in.env["RUNLANE_WORK_APPS"] == ""

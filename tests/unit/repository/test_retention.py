@@ -38,6 +38,7 @@ PRUNED_BY = {
 DELETED_WITH = {
     "silent_targets": "targets",
     "run_operation_items": "run_operations",
+    "worker_releases": "release_workers",
     "run_needs": "run_steps",
     "job_attempts": "jobs",
     "job_error_logs": "jobs",
@@ -55,9 +56,9 @@ KEPT_BECAUSE = {
         workspaces members permission_groups passwords second_factors api_keys secrets internal_networks
         targets projects project_rules sources tools connectors workflow_definitions definition_versions
         schedules rates exclusions blackout_windows notification_rules integrations integration_secrets feeds
-        knowledge_settings knowledge_publications""",
+        knowledge_settings knowledge_publications worker_credentials""",
     "They have one row for each worker, lane or installation.": """
-        workers worker_polls lane_checkpoints lane_reports bus_state notification_state""",
+        workers worker_polls lane_checkpoints lane_reports bus_state notification_state channel_secret""",
     "They hold the inventory, which grows with discoveries and not with scans.": """
         asset_addresses asset_origins host_marks related_domains project_assets source_records ports
         asset_services technologies service_coverage target_summaries vulnerabilities finding_locations
@@ -67,7 +68,7 @@ KEPT_BECAUSE = {
         knowledge_articles""",
     "The specification keeps runs, because findings refer to them.": "job_histories",
     "A thin run is still found by its key. Thinning removes its input from this text.": "run_search_texts",
-    "A worker of a forgotten release would deploy it again.": "releases release_tasks",
+    "A worker of a forgotten release would deploy it again.": "releases workspace_releases release_tasks",
     "A stopping process deletes its row, and an operator that of a lost one.": "process_heartbeats",
     "A trigger deletes them when their step ends.": "step_hosts",
     "A migration has emptied it, and nothing writes to it.": "workflow_registrations",

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 EVERY_TABLE = """
 SELECT relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-WHERE n.nspname = 'public' AND c.relkind = 'r' ORDER BY 1
+WHERE n.nspname = 'public' AND c.relkind = 'r' AND has_table_privilege(c.oid, 'INSERT') ORDER BY 1
 """
 
 

@@ -20,11 +20,13 @@ import pytest
 from lanes.runner import run_lanes
 from runlane.processes.temporal_workers import run_core
 from runlane.settings import Settings
+from runlane.work.credentials import build_url, split_url
 from tests.support.registry.task_steps import Runs
 from tests.support.round_trips import RoundTrip, count_round_trips
 from tests.support.waiting import until
 from tests.support.work import quick_workflows
 from tests.support.work.work_runner_harness import queue_worker
+from tests.support.work.worker_credentials import grant_credential
 
 pytestmark = pytest.mark.integration
 
@@ -55,7 +57,12 @@ async def run_processes(settings: Settings) -> AsyncIterator[None]:
     stop = asyncio.Event()
     processes = asyncio.gather(run_core(settings, stop), run_lanes(settings, stop))
     try:
-        async with queue_worker(settings, work_apps=quick_workflows.__name__, work_slots=8):
+        url = build_url(
+            settings.database_system_url, *split_url(await grant_credential(settings.database_url))
+        )
+        async with queue_worker(
+            settings, work_apps=quick_workflows.__name__, work_slots=8, database_worker_url=url
+        ):
             yield
     finally:
         stop.set()

@@ -213,4 +213,4 @@ async def test_more_runs_take_no_more_queries_and_stay_in_their_workspace(flow: 
             assert len(await load_run_states(conn, flow.runs.caller.workspace_id, ids)) == 3
         assert not await load_run_states(conn, UUID(int=1), ids)
 
-    assert len([each for each in queries if "workspace_id" in each.query]) == 3
+    assert len([each for each in queries if "workspace_id" in each.query]) == 4
