@@ -336,7 +336,8 @@ start() {
     fi
     set_setting RUNLANE_TAG "$1"
     write_worker_files
-    set_setting CONFIG_CHECKSUM "$(grep -h --directories=skip '' deploy/*.{conf,yaml} deploy/monitoring/*.yml $secrets/* | checksum)"
+    # Compose notices a change of tasks.env by itself, and it must not restart Temporal and the proxies.
+    set_setting CONFIG_CHECKSUM "$(grep -h --directories=skip --exclude=tasks.env '' deploy/*.{conf,yaml} deploy/monitoring/*.yml $secrets/* | checksum)"
     up --remove-orphans
     echo "$1" >>$versions
     say "Runlane $1 is running at $(get_setting RUNLANE_PUBLIC_URL)."
