@@ -20,7 +20,8 @@ CREATE TABLE worker_credentials (
   retired_verifiers text[] NOT NULL DEFAULT '{{}}',
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   rotated_at timestamptz,
-  revoked_at timestamptz
+  revoked_at timestamptz,
+  is_locked boolean NOT NULL DEFAULT false
 );
 COMMENT ON TABLE worker_credentials IS 'A database role for the workers of applications, and its workspaces.';
 
@@ -30,7 +31,7 @@ DECLARE
   own uuid[];
 BEGIN
   SELECT workspace_ids INTO own FROM public.worker_credentials
-  WHERE role = session_user::text AND revoked_at IS NULL;
+  WHERE role = session_user::text AND revoked_at IS NULL AND NOT is_locked;
   RETURN CASE WHEN FOUND THEN own ELSE '{{}}' END;
 END $$;
 COMMENT ON FUNCTION runlane_worker_workspaces IS 'The workspaces of the session''s role, or null for all.';
@@ -181,6 +182,36 @@ _RULES: list[tuple[str, str, dict[str, str]]] = [
     ),
 ]
 
+
+def _are_times(columns: str) -> str:
+    return " AND ".join(
+        f"({name} BETWEEN '2000-01-01Z' AND '9000-01-01Z') IS NOT FALSE" for name in columns.split()
+    )
+
+
+def _are_lists(columns: str) -> str:
+    return " AND ".join(
+        f"CASE WHEN array_ndims({name}) > 1 THEN false ELSE array_position({name}, NULL) IS NULL END"
+        for name in columns.split()
+    )
+
+
+# Loops that serve all workspaces read these rows, and Python has no value for the year 4000 BC or for a list
+# of lists. Users choose `run_after`, so it may be any time that Python has.
+_IS_READABLE = {
+    "work_items": f"""{_are_times("ended_at archived_at lease_expires_at snoozed_since")}
+      AND (run_after BETWEEN '0001-01-01Z' AND '9999-12-31 23:59:59.999999Z' OR NOT isfinite(run_after))
+      AND {_are_lists("refused_by held_limits")}""",
+    "work_attempts": _are_times("claimed_at lease_until ended_at succeeded_late_at"),
+    "work_dead_letters": _are_times("created_at"),
+    "work_kinds": f"""{_are_times("registered_at live_until triggered_since")}
+      AND {_are_lists("modules lanes workspace_ids")}""",
+    "release_workers": f"{_are_times('live_until')} AND {_are_lists('workspace_ids')}",
+    "process_heartbeats": _are_times("seen_at steady_since"),
+    "pending_triggers": _are_lists("supplied_by"),
+    "outbox_batches": _are_lists("types"),
+}
+
 # A policy sees either the old row or the new one. These changes are forbidden because of both.
 _FORBIDDEN_CHANGES = {
     ("work_items", "status, ended_at, lease_expires_at"): """OLD.ended_at IS NOT NULL
@@ -188,11 +219,20 @@ _FORBIDDEN_CHANGES = {
         IS DISTINCT FROM (OLD.status, OLD.ended_at, NULL)""",
     ("work_item_details", "payload, provenance"): """jsonb_typeof(NEW.provenance) <> 'object'
       OR (OLD.provenance || NEW.provenance) ?| ARRAY['job', 'signature']""",
-    ("job_histories", "validation"): """OLD.validation ->> 'by' IS NOT NULL
-      AND NEW.validation IS DISTINCT FROM OLD.validation""",
+    ("job_histories", "validation"): """NEW.validation IS DISTINCT FROM OLD.validation
+      AND NOT runlane_awaits_validation(OLD.id, OLD.validation)""",
 }
 
 _REFUSAL = """
+CREATE FUNCTION runlane_awaits_validation(run uuid, validation jsonb) RETURNS boolean LANGUAGE sql STABLE
+RETURN validation ->> 'by' IS NULL
+  AND NOT EXISTS (SELECT FROM run_steps WHERE run_id = run AND tool_id = 'approval' AND status = 'completed')
+  AND EXISTS (
+    SELECT FROM jobs j JOIN work_items w ON (w.workspace_id, w.id) = (j.workspace_id, j.work_item_id)
+    WHERE j.run_id = run AND j.completed_at IS NULL AND w.attempt > 0 AND w.ended_at IS NULL);
+COMMENT ON FUNCTION runlane_awaits_validation IS
+  'Whether a worker may store a run''s validated input: once, during a step, and not after an approval.';
+
 CREATE FUNCTION runlane_refuse_worker() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
   RAISE insufficient_privilege USING MESSAGE =
@@ -203,13 +243,16 @@ END $$;
 
 def upgrade() -> None:
     execute(_CREDENTIALS)
+    execute(_REFUSAL)
     for table, privileges, policies in _RULES:
         execute(f"GRANT {privileges} ON {table} TO runlane_worker;")
         for command, condition in policies.items():
             clause = "WITH CHECK" if command == "INSERT" else "USING"
             policy = f"worker_{command.lower()} ON {table} FOR {command} TO runlane_worker"
             execute(f"CREATE POLICY {policy} {clause} ({condition}) {_EXEMPT}")
-    execute(_REFUSAL)
+    for table, condition in _IS_READABLE.items():
+        policy = f"worker_values ON {table} AS RESTRICTIVE TO runlane_worker"
+        execute(f"CREATE POLICY {policy} USING (true) WITH CHECK ({condition}) {_EXEMPT}")
     for (table, columns), condition in _FORBIDDEN_CHANGES.items():
         execute(f"""
 CREATE TRIGGER refuse_worker AFTER UPDATE OF {columns} ON {table} FOR EACH ROW

@@ -36,10 +36,14 @@ ACCEPTED_FOR: Final = timedelta(minutes=10)
 
 _LOCK: Final = "work_kinds"
 
+# A worker keeps the names that it has, so that a newcomer in one workspace cannot stop its heartbeats.
+_IS_UNREGISTERED: Final = """NOT EXISTS (
+  SELECT FROM work_kinds own WHERE (own.name, own.worker, own.spec) = (s ->> 'name', $worker, s))"""
+
 _FIND_CLASH: Final = f"""
 SELECT k.name, k.spec ->> 'application' AS owner, s ->> 'application' AS other
 FROM unnest($specs::jsonb[]) AS s JOIN work_kinds k ON k.name = s ->> 'name'
-WHERE {overlaps_sql("k.workspace_ids", "$scope::uuid[]")}
+WHERE {overlaps_sql("k.workspace_ids", "$scope::uuid[]")} AND {_IS_UNREGISTERED}
   AND CASE WHEN k.spec -> 'application' <> s -> 'application' THEN k.live_until > statement_timestamp()
     OR EXISTS (SELECT FROM work_items w WHERE w.kind = k.name AND w.ended_at IS NULL
                  AND {serves_sql("k", "w.workspace_id")} AND (w.workspace_id = ANY ($scope)) IS NOT FALSE) END
@@ -52,6 +56,7 @@ SELECT k.name, k.spec ->> 'function' AS owner, s ->> 'function' AS other,
   k.live_until > statement_timestamp() AS is_live
 FROM unnest($specs::jsonb[]) AS s JOIN work_kinds k ON k.name = s ->> 'name'
 WHERE k.spec -> 'application' = s -> 'application' AND {overlaps_sql("k.workspace_ids", "$scope::uuid[]")}
+  AND {_IS_UNREGISTERED}
   AND NOT (k.modules <@ $modules::text[] OR k.modules @> $modules::text[])
   AND (SELECT count(DISTINCT path) = 3 AND every(path <> '') FROM unnest(ARRAY[
     k.name, split_part(k.spec ->> 'function', ':', -1), split_part(s ->> 'function', ':', -1)]) AS path)

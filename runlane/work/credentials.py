@@ -1,36 +1,52 @@
 """The credentials of applications' workers. Each is a PostgreSQL login role that is limited to workspaces.
 
 Roles belong to the cluster and are not part of a dump, so the table `worker_credentials` also keeps what is
-needed to create them again. All functions need the owner role and the caller's transaction.
+needed to create them again. A change has two parts. The first, in the caller's transaction, writes that table
+and takes effect at once. `sync_role` then changes the role, which the credential's sessions could delay.
+All functions need the owner role.
 
 Source: `docs/adr/0067-limit-workers-with-database-roles.md`.
 """
 
+import asyncio
 import base64
 import hashlib
 import hmac
 import re
 import secrets
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 from urllib.parse import quote, unquote, urlsplit, urlunsplit
 from uuid import UUID
 
+import asyncpg
 from sqlalchemy import func, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.errors import Conflict, Invalid, NotFound
-from runlane.db import locks, query
+from runlane.core.errors import Conflict, Invalid, NotFound, Unavailable
+from runlane.db import query
 from runlane.db.connection import SESSION_SETTINGS, Connection
 from runlane.db.tables import release_workers, work_kinds, worker_credentials, workspaces
 
 MIN_PASSWORD_LENGTH: Final = 24
 _NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,39}")
 _SCRAM_ITERATIONS: Final = 4096
+_LOCK: Final = "LOCK worker_credentials IN SHARE ROW EXCLUSIVE MODE"  # A worker could hold an advisory lock.
+_MAX_LOCK_OUT_ATTEMPTS: Final = 30
+_POLL_S: Final = 0.1
+_END_SESSIONS: Final = (
+    "SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_activity WHERE usename = current_user"
+)
+_LOGINS: Final = """
+SELECT pg_has_role('pg_read_all_stats', 'USAGE') AND NOT EXISTS (
+    SELECT FROM pg_stat_activity WHERE state = 'starting' AND backend_start <= $1)
+  OR clock_timestamp() > $1::timestamptz + current_setting('authentication_timeout')::interval
+"""
 _SEE_ALL_ROWS: Final = "SET LOCAL runlane.migrating = 'on'"  # Row-level security also applies to the owner.
 
 
@@ -44,6 +60,8 @@ class Credential:
     created_at: datetime
     rotated_at: datetime | None
     revoked_at: datetime | None
+    is_locked: bool
+    """Whether it has no access until `sync_role` has ended the sessions of an earlier password."""
 
     @property
     def name(self) -> str:
@@ -118,7 +136,7 @@ async def find_credential(conn: Connection, name: str) -> Credential | None:
         )
         raise Invalid(detail, code="credential.name")
     await conn.execute(_SEE_ALL_ROWS)
-    await locks.lock(conn, worker_credentials.name)
+    await conn.execute(_LOCK)
     statement = select(worker_credentials).filter_by(role=names.WORKER_ROLE_PREFIX + name)
     return await query.fetch_optional(conn, statement, Credential)
 
@@ -152,13 +170,12 @@ async def create_credential(
     statement = insert(worker_credentials).values(role=names.WORKER_ROLE_PREFIX + name, **values)
     upsert = statement.on_conflict_do_update(index_elements=["role"], set_=values | again)
     created = await query.fetch_one(conn, upsert.returning(worker_credentials), Credential)
-    await _write_role(conn, created)
     await _audit(conn, audit, AuditAction.CREDENTIAL_CREATE, created)
     return created
 
 
 async def rotate_credential(conn: Connection, name: str, password: str, audit: AuditContext) -> Credential:
-    """Replace a credential's password. Call `end_sessions` after the commit.
+    """Replace a credential's password.
 
     Raises:
         NotFound: `credential.not_found`.
@@ -170,25 +187,23 @@ async def rotate_credential(conn: Connection, name: str, password: str, audit: A
         verifier=_build_verifier(password),
         retired_verifiers=[*known.retired_verifiers, known.verifier],
         rotated_at=func.clock_timestamp(),
+        is_locked=True,
     )
-    await _write_role(conn, rotated)
     await _audit(conn, audit, AuditAction.CREDENTIAL_ROTATE, rotated)
     return rotated
 
 
 async def revoke_credential(conn: Connection, name: str, audit: AuditContext) -> Credential:
-    """Take all workspaces from a credential, also in its open sessions. Call `end_sessions` after the commit.
+    """Take all workspaces from a credential, also in its open sessions.
 
     The role stays without a login, because users may have granted it their own tables.
 
     Raises:
         NotFound: `credential.not_found`.
     """
-    revoked = await _update(conn, await _get_active(conn, name), revoked_at=func.clock_timestamp())
-    await _write_role(conn, revoked)
-    for table in (work_kinds, release_workers):
-        live_until = func.least(table.c.live_until, func.statement_timestamp())
-        await query.execute(conn, update(table).filter_by(role=revoked.role).values(live_until=live_until))
+    revoked = await _update(
+        conn, await _get_active(conn, name), revoked_at=func.clock_timestamp(), is_locked=True
+    )
     await _audit(conn, audit, AuditAction.CREDENTIAL_REVOKE, revoked)
     return revoked
 
@@ -219,27 +234,63 @@ async def apply_credential(
     if not known.has_password(password):
         known = await rotate_credential(conn, name, password, audit)
     if choice and (workspace_ids := await _resolve_choice(conn, choice)) != known.workspace_ids:
-        return await _change_workspaces(conn, known, workspace_ids, audit)
+        changed = await _update(conn, known, workspace_ids=workspace_ids)
+        await _audit(conn, audit, AuditAction.CREDENTIAL_UPDATE, known, changed)
+        return changed
     return known
 
 
-async def restore_roles(conn: Connection) -> None:
-    """Give each credential's role the state in the table, as is needed after a restore."""
-    await locks.lock(conn, worker_credentials.name)
-    for credential in await list_credentials(conn):
-        await _write_role(conn, credential)
+async def sync_role(owner: Connection, system: Connection, name: str) -> None:
+    """Give a credential's role the state in the table, as is also needed after a restore. Idempotent.
+
+    Neither connection may be in a transaction.
+
+    Raises:
+        Unavailable: Its sessions keep the role locked. A locked credential then still has no access.
+    """
+    async with owner.transaction():
+        credential = await find_credential(owner, name)
+    if credential and credential.is_locked:
+        await _lock_out(owner, system, credential.role)
+    async with owner.transaction():
+        if not (latest := await find_credential(owner, name)):
+            return
+        if latest.is_locked and latest != credential:  # Whoever has changed it again will go on.
+            return
+        await owner.execute("SET LOCAL lock_timeout = '10s'")
+        await _write_role(owner, await _update(owner, latest, is_locked=False))
+        await _update_workers(owner, latest)
 
 
-async def end_sessions(conn: Connection, credential: Credential) -> None:
-    """Close the connections that a credential opened before it was last rotated or revoked."""
-    since = credential.revoked_at or credential.rotated_at
-    await conn.execute(f"SET LOCAL ROLE {credential.role}")  # The owner may not signal other roles.
-    await conn.execute(
-        """SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-           WHERE usename = current_user AND backend_start < $1::timestamptz + interval '1 second'""",
-        since,
-    )
-    await conn.execute("SET LOCAL ROLE NONE")
+async def _lock_out(owner: Connection, system: Connection, role: str) -> None:
+    """Leave no session that could set the role's password, as PostgreSQL lets each session of a role do."""
+    async with owner.transaction():
+        await _ensure_role(owner, role)
+    end_sessions = f"SET LOCAL ROLE {role}; {_END_SESSIONS}; SET LOCAL ROLE NONE"  # The owner may not.
+    for _ in range(_MAX_LOCK_OUT_ATTEMPTS):
+        # A session can hold the role's row locked, or change it at the same moment.
+        with suppress(asyncpg.LockNotAvailableError, asyncpg.InternalServerError):
+            await owner.execute(f"SET LOCAL lock_timeout = '1s'; {end_sessions}; ALTER ROLE {role} NOLOGIN")
+            break
+    else:
+        detail = f"The sessions of {role} keep it locked. It has no access, but repeat this command."
+        raise Unavailable(detail, code="credential.busy")
+    # A login that has begun is still checked against the old password, and must end while logins are refused.
+    since = await system.fetchval("SELECT clock_timestamp()")
+    while not await system.fetchval(_LOGINS, since):  # noqa: ASYNC110  # PostgreSQL sends no event for it.
+        await asyncio.sleep(_POLL_S)
+    await owner.execute(end_sessions)
+
+
+async def _update_workers(conn: Connection, credential: Credential) -> None:
+    """Let the rows of a credential's online workers follow its workspaces, or end with it."""
+    for table in (work_kinds, release_workers):
+        is_online = table.c.live_until > func.statement_timestamp()
+        statement = update(table).filter_by(role=credential.role).where(is_online)
+        if credential.revoked_at:
+            await query.execute(conn, statement.values(live_until=func.statement_timestamp()))
+        else:
+            await query.execute(conn, statement.values(workspace_ids=credential.workspace_ids))
 
 
 async def _get_active(conn: Connection, name: str) -> Credential:
@@ -254,19 +305,6 @@ async def _get_active(conn: Connection, name: str) -> Credential:
 async def _update(conn: Connection, credential: Credential, **values: object) -> Credential:
     statement = update(worker_credentials).filter_by(role=credential.role).values(values)
     return await query.fetch_one(conn, statement.returning(worker_credentials), Credential)
-
-
-async def _change_workspaces(
-    conn: Connection, known: Credential, workspace_ids: list[UUID] | None, audit: AuditContext
-) -> Credential:
-    changed = await _update(conn, known, workspace_ids=workspace_ids)
-    for table in (work_kinds, release_workers):  # Its running workers follow.
-        statement = (
-            update(table).filter_by(role=known.role).where(table.c.live_until > func.statement_timestamp())
-        )
-        await query.execute(conn, statement.values(workspace_ids=workspace_ids))
-    await _audit(conn, audit, AuditAction.CREDENTIAL_UPDATE, known, changed)
-    return changed
 
 
 async def list_workspaces(conn: Connection) -> dict[UUID, str]:
@@ -299,18 +337,24 @@ async def _resolve_choice(conn: Connection, choice: WorkspaceChoice) -> list[UUI
     return sorted(chosen)
 
 
-async def _write_role(conn: Connection, credential: Credential) -> None:
-    """Create or reset a credential's role. These statements take no parameters."""
-    role = await conn.fetchval("SELECT quote_ident($1)", credential.role)
+async def _ensure_role(conn: Connection, role: str) -> None:
+    """Create a role if it is missing. Its name needs no quotes, because `find_credential` has checked it."""
     if not await conn.fetchval("SELECT to_regrole($1) IS NOT NULL", role):
         await conn.execute(f"CREATE ROLE {role}")
+    if not await conn.fetchval("SELECT pg_has_role($1::name, 'SET')", role):
+        await conn.execute(f"GRANT {role} TO CURRENT_USER WITH INHERIT FALSE, SET TRUE")
+
+
+async def _write_role(conn: Connection, credential: Credential) -> None:
+    """Create or reset a credential's role. These statements take no parameters."""
+    role = credential.role
+    await _ensure_role(conn, role)
     verifier = await conn.fetchval("SELECT quote_literal($1::text)", credential.verifier)
     login = "NOLOGIN PASSWORD NULL" if credential.revoked_at else f"LOGIN PASSWORD {verifier}"
     database = await conn.fetchval("SELECT quote_ident(current_database())")
     statements = [
         f"ALTER ROLE {role} {login}",
         f"GRANT runlane_worker TO {role} WITH INHERIT TRUE, SET FALSE",
-        f"GRANT {role} TO CURRENT_USER WITH INHERIT FALSE, SET TRUE",  # For `end_sessions`.
         # A role can change its own defaults. Those that follow are for a pooler in transaction mode.
         f"ALTER ROLE {role} RESET ALL",
         f"ALTER ROLE {role} IN DATABASE {database} RESET ALL",

@@ -243,7 +243,8 @@ _HAS_WORKER: Final = exists().where(
 
 def _is_stalled(items: FromClause) -> ColumnElement[bool]:
     """Build the condition that a running item's worker has missed its lease renewals or its heartbeats."""
-    is_silent = exists().where(work_kinds.c.worker == items.c.worker, ~IS_LIVE).correlate(items)
+    serves = text(serves_sql("work_kinds", f"{items.description}.workspace_id"))
+    is_silent = exists().where(work_kinds.c.worker == items.c.worker, ~IS_LIVE, serves).correlate(items)
     expires_at = items.c.lease_expires_at
     return expires_at.is_not(None) & ((expires_at < func.statement_timestamp()) | is_silent)
 

@@ -11,6 +11,7 @@ During a deploy, a kind has several versions. They are combined so that restarti
 
 import json
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import islice
@@ -60,10 +61,13 @@ _ALL_VERSIONS: Final = _versions_sql(serves_sql("k", "$workspace_id"))
 _VERSIONS_BY_NAME: Final = _versions_sql(
     f"{serves_sql('k', '$workspace_id')} AND k.name = ANY ($names::text[])"
 )
-_OWN_VERSIONS: Final = _versions_sql("k.worker = $worker")
+# Another credential could store rows under the same worker's name.
+_OWN_VERSIONS: Final = _versions_sql(
+    "k.worker = $worker AND k.role = (SELECT role FROM release_workers WHERE worker = $worker)"
+)
 _PEER_VERSIONS: Final = _versions_sql(f"""EXISTS (
   SELECT FROM work_kinds own
-  WHERE own.worker = $worker AND own.name = k.name
+  WHERE own.worker = $worker AND own.role = session_user AND own.name = k.name
     AND {covers_sql("k.workspace_ids", "own.workspace_ids")})""")
 
 
@@ -173,7 +177,9 @@ async def load_peer_kinds(conn: Connection, worker: str) -> Mapping[str, AnyKind
 def _combine_by_name(rows: Sequence[_VersionRow]) -> dict[str, RegisteredKind]:
     versions: dict[str, list[_VersionRow]] = {}
     for row in dict.fromkeys(rows):
-        versions.setdefault(parse_version(row.spec).name, []).append(row)
+        with suppress(ValidationError):  # No honest worker has written it, and it must hide no other kind.
+            name = parse_version(row.spec).name
+            versions.setdefault(name, []).append(row)
     return {name: _combine(*each) for name, each in versions.items()}
 
 

@@ -10,12 +10,13 @@ import pytest
 
 from runlane.cli.platform import PROCESSES, PlatformOptions, open_platform
 from runlane.core.processes import python_argv
+from runlane.db.connection import open_connection
 from runlane.local.embedded.fork_server import ForkServer
 from runlane.local.embedded.processes import ProcessSpec
 from runlane.local.embedded.services import check_listening
 from runlane_sdk import Client
 from tests.support.paths import ROOT
-from tests.support.waiting import WAIT_S, is_process_alive
+from tests.support.waiting import WAIT_S, is_process_alive, until
 from tests.support.work import ordinary_tasks
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -34,6 +35,8 @@ async def test_item_is_enqueued_and_run_by_processes_that_start_while_temporal_i
         argv, env = python_argv("runlane.cli", *PROCESSES["work"]), {"RUNLANE_METRICS_PORT": str(port)}
         await stack.start_process(ProcessSpec("work", argv, env, partial(check_listening, port)))
 
+        async with open_connection(platform.settings.database_system_url) as conn:
+            await until(lambda: conn.fetchval("SELECT count(*) FROM work_kinds"))
         with Client(platform.profile.api_url, platform.profile.api_key) as client:
             compute = ordinary_tasks.compute.using(client)
             assert await to_thread(lambda: compute.enqueue(-7).result(WAIT_S)) == 7

@@ -134,22 +134,34 @@ def list_credentials(as_json: JsonFlag = False) -> None:
 async def change(
     settings: "Settings", operation: "Callable[[Connection], Awaitable[Credential]]"
 ) -> "Credential":
-    """Change a credential, and then close the connections that its earlier password has opened."""
+    """Change a credential, and then its role."""
     from runlane.cli.startup import require_database
     from runlane.db.connection import open_transaction
-    from runlane.work import credentials
 
     await require_database(settings, "database_url")
+    await require_database(settings, "database_system_url")
     async with open_transaction(settings.database_url, "runlane-cli") as conn:
         credential = await operation(conn)
-    async with open_transaction(settings.database_url, "runlane-cli") as conn:
-        await credentials.end_sessions(conn, credential)
+    await sync_roles(settings, credential.name)
     return credential
+
+
+async def sync_roles(settings: "Settings", only: str | None = None) -> None:
+    """Give the role of each credential, or of only one, the state that is stored for it."""
+    from runlane.db.connection import COMMAND_TIMEOUT_S, open_connection
+    from runlane.work import credentials
+
+    async with (
+        open_connection(settings.database_url, "runlane-cli", COMMAND_TIMEOUT_S) as owner,
+        open_connection(settings.database_system_url, "runlane-cli") as system,
+    ):
+        for name in [only] if only else [each.name for each in await credentials.list_credentials(owner)]:
+            await credentials.sync_role(owner, system, name)
 
 
 def _print_url(settings: "Settings", name: str, password: str, *, as_json: bool) -> None:
     from runlane.work.credentials import build_url
 
-    url = build_url(settings.database_system_url or settings.database_url, name, password)
+    url = build_url(settings.database_system_url, name, password)
     message = "Set RUNLANE_DATABASE_WORKER_URL to this URL for the workers. It is not shown again."
     print_created({"name": name, "url": url}, url, message, as_json=as_json)

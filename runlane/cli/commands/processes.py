@@ -224,13 +224,13 @@ async def migrate_database(
     Migrations run in this process by default. To run them another way, pass `apply_migrations`. It is called
     with the schema owner's database URL if the schema is outdated.
     """
+    from runlane.cli.commands.credentials import sync_roles
     from runlane.cli.startup import require_database
     from runlane.clients.storage import Storage
     from runlane.core import names
-    from runlane.db.connection import open_pool, open_transaction
+    from runlane.db.connection import open_pool
     from runlane.maintenance.built_in_tools import seed_tools
     from runlane.maintenance.migrate import check_upgrade, is_at_head, refresh_member_views, upgrade
-    from runlane.work.credentials import restore_roles
 
     await require_database(settings, "database_url")
     await require_database(settings, "database_system_url")
@@ -241,8 +241,7 @@ async def migrate_database(
         await apply_migrations(settings.database_url)
     else:
         await upgrade(settings.database_url)
-    async with open_transaction(settings.database_url, "runlane-migrate") as conn:
-        await restore_roles(conn)
+    await sync_roles(settings)
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
     try:
         await seed_tools(pool, enable_noop=enable_noop)

@@ -222,6 +222,7 @@ worker_credentials = table(
     created_at(),
     nullable("rotated_at", Timestamp),
     nullable("revoked_at", Timestamp),
+    required("is_locked", sa.Boolean, default="false"),  # Sessions of an earlier password may still be open.
     sa.PrimaryKeyConstraint("role"),
 )
 

@@ -60,7 +60,7 @@ ORDER BY application, age
 _UNSERVED: Final = f"""
 SELECT CASE WHEN t.name IS NULL THEN 'the modules ' || array_to_string(k.modules, ', ')
   ELSE 'the queue ' || (k.spec ->> 'lane') END
-FROM {_MEMBERS} JOIN work_kinds k USING (worker)
+FROM {_MEMBERS} JOIN work_kinds k USING (worker, role)
 JOIN workspace_releases current ON current.workspace_id = $1 AND current.name = $3
 LEFT JOIN release_tasks t ON t.workspace_id = $1 AND t.release = current.name AND t.name = k.name
 WHERE m.workspace_id = $1 AND m.release = $2 AND w.live_until > statement_timestamp()

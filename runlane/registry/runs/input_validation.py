@@ -16,7 +16,7 @@ from runlane_sdk._values.snapshots import MAX_SNAPSHOT_BYTES
 # Of two first steps that run side by side, both go on with what the earlier one has stored.
 _SAVE: Final = """
 UPDATE job_histories
-SET validation = CASE WHEN validation ->> 'by' IS NULL THEN $3::text::jsonb ELSE validation END
+SET validation = CASE WHEN runlane_awaits_validation(id, validation) THEN $3::text::jsonb ELSE validation END
 WHERE workspace_id = $1 AND id = $2 RETURNING validation
 """
 _INHERIT: Final = """
@@ -44,14 +44,18 @@ def accept_snapshot(snapshot: str | None, *, is_validated: bool, may_enqueue: bo
 async def save(
     conn: Connection, workspace_id: UUID, run_id: UUID, validation: InputValidation
 ) -> InputValidation:
-    """Store a worker's validation unless the run has one, and return the one that it then has."""
+    """Store a worker's validation unless the run has one, and return the one that applies.
+
+    Nothing is stored after an approval, because a step could otherwise replace the input that was approved.
+    """
     text = keep_floats(validation.model_dump_json())
     if len(text) > MAX_SNAPSHOT_BYTES:
         detail = (
             f"The validated input has over {MAX_SNAPSHOT_BYTES} bytes. Load large data in a step instead."
         )
         raise Invalid(detail, code="step.arguments")
-    return InputValidation(**await conn.fetchval(_SAVE, workspace_id, run_id, text))
+    stored = InputValidation(**await conn.fetchval(_SAVE, workspace_id, run_id, text) or {})
+    return stored if stored.by else validation
 
 
 async def inherit(conn: Connection, workspace_id: UUID, rerun_id: UUID, *, keeps_steps: bool) -> None:

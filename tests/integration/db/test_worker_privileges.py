@@ -17,11 +17,14 @@ from runlane.db.connection import Pool, encode_json, open_connection
 from runlane.db.listener import listening, notify_servers
 from runlane.inventory.lists import task_functions
 from runlane.maintenance.heartbeats import send_heartbeat
+from runlane.registry.runs import input_validation
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext
 from runlane.work.model import WorkClaimRequest
+from runlane.work.registry import load_peer_kinds
 from runlane_sdk import Workflow
+from runlane_sdk._engine.input_types import InputValidation
 from runlane_sdk.kinds import OpenPayload, WorkKind
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.seed import seed_workspace
@@ -254,9 +257,77 @@ async def test_step_cannot_be_enqueued_changed_or_repeated(flow: Flow, step: Ste
     await runs.queue.complete(charge.ref)
     repeat = "UPDATE work_items SET status = 'runnable', ended_at = NULL WHERE id = $1"
     assert await step.is_refused(repeat, charge.id)
-    validate = "UPDATE job_histories SET validation = $1"
+
+
+async def test_input_is_replaced_only_once_during_a_step_and_before_an_approval(
+    flow: Flow, step: Step
+) -> None:
+    validate = "UPDATE job_histories SET validation = $1 WHERE closed_at IS NULL"
+    forged = {"by": "worker", "values": {"cents": 500}}
+    await flow.start(check=echo(), review={"run": "approval", "needs": ["check"]}, pay=echo("review"))
+    await flow.advance()
+    assert await step.is_refused(validate, forged)
+
+    (check,) = await flow.claim()
+    assert not await step.is_refused(validate, forged)
+    await flow.runs.queue.complete(check.ref)
+    await flow.advance()
+    assert await step.is_refused(validate, forged)
+    await flow.runs.post(f"runs/{flow.id}/steps/review/approve")
+    (pay,) = await flow.claim()
+    assert await step.is_refused(validate, forged)
+    async with step.pool.acquire() as conn:  # A release that adds a validator still runs the step.
+        validation = InputValidation(by="worker", values={"cents": 5})
+        assert await input_validation.save(conn, pay.workspace_id, UUID(flow.id), validation) == validation
+    await flow.runs.queue.complete(pay.ref)
+    await flow.advance()
+
+    await flow.start(check=echo())
+    await flow.claim()
     await step.pool.execute(validate, {"by": "worker", "values": {"cents": 5}})
-    assert await step.is_refused(validate, {"by": "worker", "values": {"cents": 500}})
+    assert await step.is_refused(validate, forged)
+
+
+async def test_values_that_python_cannot_read_are_refused(flow: Flow, step: Step) -> None:
+    """Each would raise an error in a loop that serves all workspaces."""
+    await flow.start(charge=echo())
+    await flow.claim()
+    kind = """work_kinds (name, spec, worker, modules, lanes, registered_at, live_until, triggered_since,
+      workspace_ids)"""
+    values = ["'{}'", "'{}'", "now()", "now()", "now()", f"'{{{flow.runs.caller.workspace_id}}}'"]
+
+    def insert_kind(*columns: str) -> str:
+        spec = '{"name": "a", "on": [], "limits": []}'
+        return f"INSERT INTO {kind} VALUES ('a', '{spec}', 'w', {', '.join(columns)})"
+
+    assert not await step.is_refused(insert_kind(*values))
+    for index, value in enumerate(["'{{a}}'", "'{NULL}'", "'4000-01-01 BC'", "'-infinity'", "'20000-01-01'"]):
+        assert await step.is_refused(insert_kind(*values[:index], value, *values[index + 1 :])), value
+    for change in (
+        "work_items SET run_after = '4000-01-01 BC'",
+        "work_items SET lease_expires_at = '-infinity'",
+        "work_items SET refused_by = '{{a}}'",
+        "work_attempts SET succeeded_late_at = '20000-01-01'",
+    ):
+        assert await step.is_refused(f"UPDATE {change}"), change
+    assert not await step.is_refused("UPDATE work_items SET run_after = '1970-01-01Z'")
+
+
+async def test_rows_under_a_shared_workers_name_do_not_disturb_it(
+    api: ApiHarness, caller: Caller, step: Step
+) -> None:
+    bill = WorkKind(name="bill", payload=OpenPayload)
+    forge = """INSERT INTO work_kinds (name, spec, worker, modules, lanes, registered_at, live_until,
+      workspace_ids) VALUES ($1, $2, $3, '{}', '{}', now(), now() + '1 minute', $4)"""
+    async with await open_worker_pool(api.settings.database_url) as shared, shared.acquire() as conn:
+        await register_kinds(conn, [bill], "shared")
+        for name, worker in (("junk", "shared"), ("bill", "rival")):
+            spec = {"name": name, "on": [], "limits": [], "application": "rival"}
+            await step.pool.execute(forge, name, spec, worker, [caller.workspace_id])
+
+        await register_kinds(conn, [bill], "shared")
+        assert list(await load_peer_kinds(conn, "shared")) == ["bill"]
+    assert (await caller.http.get("/v1/work-items/kinds")).is_success
 
 
 def build_event(**changes: object) -> list[object]:

@@ -1,6 +1,7 @@
 """Creating, rotating and revoking the credentials of applications' workers."""
 
 import asyncio
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -20,6 +21,7 @@ from runlane_sdk.kinds import OpenPayload, WorkKind
 from tests.support.cli import CommandResult, run_cli
 from tests.support.databases import execute_as_admin
 from tests.support.factories import insert_workspace
+from tests.support.tcp import serve_tcp
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -106,10 +108,56 @@ async def test_revoked_credential_sees_nothing_even_if_its_session_survives(oper
         count = await conn.prepare("SELECT count(*) FROM workspaces")
         assert [await count.fetchval() for _ in range(8)] == [1] * 8  # PostgreSQL now keeps the plan.
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("runlane.work.credentials.end_sessions", lambda *_: asyncio.sleep(0))
+            patch.setattr("runlane.work.credentials.sync_role", lambda *_: asyncio.sleep(0))
             await operator.get_url("revoke")
 
         assert await count.fetchval() == 0
+
+
+@pytest.mark.parametrize("verb", ["rotate", "revoke"])
+async def test_session_cannot_hold_up_a_rotation_or_revocation(operator: Operator, verb: str) -> None:
+    url = await operator.get_url("create")
+    async with open_connection(url) as stolen:
+        await stolen.execute("BEGIN; ALTER ROLE CURRENT_USER PASSWORD 'own'; LOCK work_kinds")
+
+        await operator.get_url(verb)
+
+        await until(stolen.is_closed)
+    assert await is_locked_out(url)
+    assert await is_locked_out(operator.build_url("own"))
+
+
+async def test_login_that_began_before_a_rotation_fails(operator: Operator, pool: Pool) -> None:
+    url = await operator.get_url("create")
+    server = urlsplit(url)
+    may_finish = asyncio.Event()
+
+    async def hold_back_the_challenge(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        upstream_reader, upstream = await asyncio.open_connection(server.hostname, server.port)
+
+        async def copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
+            with closing(target):
+                while data := await source.read(4096):
+                    if target is writer:
+                        await may_finish.wait()
+                    target.write(data)
+
+        await asyncio.gather(copy(reader, upstream), copy(upstream_reader, writer), return_exceptions=True)
+
+    async with serve_tcp(hold_back_the_challenge) as port:
+        login = asyncio.create_task(
+            is_locked_out(url.replace(f":{server.port}/", f":{port}/") + "?sslmode=disable")
+        )
+        await until(lambda: pool.fetchval("SELECT count(*) FROM pg_stat_activity WHERE state = 'starting'"))
+        rotation = asyncio.create_task(operator.get_url("rotate"))
+        await until(
+            lambda: pool.fetchval("SELECT NOT rolcanlogin FROM pg_roles WHERE rolname = $1", server.username)
+        )
+        await asyncio.wait([rotation], timeout=0.5)  # Time to go wrong, by ending before that login.
+        may_finish.set()
+
+        assert await login
+    assert await list_visible(await rotation) == ["test"]
 
 
 async def test_several_workspaces_must_be_named(operator: Operator, pool: Pool) -> None:

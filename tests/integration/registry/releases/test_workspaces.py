@@ -183,6 +183,19 @@ async def test_release_that_is_replaced_in_staging_can_still_be_promoted(pool: P
     assert await deploy(pool, load("2", production)) == {"production": "2", "staging": "3"}
 
 
+async def test_release_that_is_replaced_under_another_credential_is_deployed_in_a_later_workspace(
+    pool: Pool,
+) -> None:
+    staging = [await insert_workspace(pool, "staging")]
+    await deploy(pool, load("2", staging), load("3", staging))
+    production = [await insert_workspace(pool, "production")]
+
+    assert await deploy(pool, load("1", production), load("2", production)) == {
+        "production": "2",
+        "staging": "3",
+    }
+
+
 def declare(**options: Any) -> KindSpec:
     @task(name="nightly", **options)
     def nightly() -> None: ...
