@@ -274,14 +274,14 @@ prepare_database() {
         <runlane/local/embedded/postgres-init.sql >&2 || fail 'Cannot set up the roles in PostgreSQL. The reason is above.'
 }
 
-# Usage: apply_credential FILE WORKSPACES. Creates or updates the worker's credential whose URL is in the file.
+# Usage: apply_credential FILE WORKSPACES [OPTION]. Creates or updates the worker's credential whose URL is in the file.
 # WORKSPACES is a comma-separated list, `*` for all, or empty for the default of `runlane admin credential apply`.
 apply_credential() {
     local names options=(--all-workspaces)
     IFS=, read -ra names <<<"${2//, /,}"
     [[ $2 == '*' ]] || options=("${names[@]/#/--workspace=}")
     RUNLANE_DATABASE_WORKER_URL=$(<"$1") run_once --env RUNLANE_DATABASE_WORKER_URL admin \
-        admin credential apply "${options[@]}" </dev/null >&2
+        admin credential apply "${options[@]}" "${@:3}" </dev/null >&2
 }
 
 # Writes the files that applications' workers get instead of .env and deploy/files, which can hold Runlane's secrets.
@@ -330,7 +330,7 @@ start() {
     printf '%s' "$key" >$secrets/runlane_worker_enrollment_key
     printf '%s\n' "$profile" >$secrets/cli.json
     if [[ -n $(get_setting RUNLANE_WORK_APPS) ]]; then
-        apply_credential $secrets/runlane_database_worker_url "$(get_setting TASKS_WORKSPACES)" ||
+        apply_credential $secrets/runlane_database_worker_url "$(get_setting TASKS_WORKSPACES)" --upgrade ||
             fail 'Cannot set up the credential of deploy/tasks. Name its workspaces as TASKS_WORKSPACES in .env, or for a new' \
                 "password, delete $secrets/runlane_database_worker_url."
     fi

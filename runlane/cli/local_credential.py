@@ -28,7 +28,9 @@ async def ensure_local_credential(settings: Settings, state_dir: Path, choice: W
         if not path.exists() or (known and known.has_retired(path.read_text())):
             write_private(path, credentials.draw_password().encode())
         audit = AuditContext(reason="For the application's worker of this local installation.")
-        return await credentials.apply_credential(conn, NAME, path.read_text(), choice, audit)
+        return await credentials.apply_credential(
+            conn, NAME, path.read_text(), choice, audit, is_upgrade=True
+        )
 
     await change(settings, apply)
     return credentials.build_url(settings.database_system_url, NAME, path.read_text())

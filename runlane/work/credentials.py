@@ -209,12 +209,18 @@ async def revoke_credential(conn: Connection, name: str, audit: AuditContext) ->
 
 
 async def apply_credential(
-    conn: Connection, name: str, password: str, choice: WorkspaceChoice, audit: AuditContext
+    conn: Connection,
+    name: str,
+    password: str,
+    choice: WorkspaceChoice,
+    audit: AuditContext,
+    *,
+    is_upgrade: bool = False,
 ) -> Credential:
     """Create or change a credential so that it has this password and these workspaces. Idempotent.
 
-    Without a `choice`, a credential keeps its workspaces. A new one gets all if workers of applications have
-    used the system role, so that an upgrade takes no workspace from them.
+    Without a `choice`, a credential keeps its workspaces. `is_upgrade` says that its workers may have used the
+    system role so far. If any application's have, a new credential gets all workspaces, as they had.
 
     Raises:
         Conflict: `credential.retired` if the password was rotated away or revoked.
@@ -225,10 +231,10 @@ async def apply_credential(
         detail = f"This password of the credential {name!r} was rotated or revoked. Use a new password."
         raise Conflict(detail, code="credential.retired")
     if not known or known.revoked_at:
-        is_upgrade = await query.exists(
+        has_unlimited = await query.exists(
             conn, work_kinds, ~work_kinds.c.role.startswith(names.WORKER_ROLE_PREFIX)
         )
-        if is_upgrade and not choice and len(await list_workspaces(conn)) > 1:
+        if is_upgrade and has_unlimited and not (known or choice) and len(await list_workspaces(conn)) > 1:
             choice = WorkspaceChoice(is_all=True)
         return await create_credential(conn, name, password, choice, audit)
     if not known.has_password(password):

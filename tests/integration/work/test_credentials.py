@@ -205,11 +205,12 @@ async def test_upgrade_keeps_all_workspaces_and_doctor_names_the_old_role(
 ) -> None:
     await insert_workspace(pool, "staging")
     url = operator.build_url("a" * 24)
-    assert "Say which workspaces" in (await operator.run("credential", "apply", url=url)).err
+    assert "Say which workspaces" in (await operator.run("credential", "apply", "--upgrade", url=url)).err
     async with pool.acquire() as conn:
         await register_kinds(conn, [BILL], "web1.7-old")
 
-    await operator.run("credential", "apply", url=url)
+    assert "Say which workspaces" in (await operator.run("credential", "apply", url=url)).err
+    await operator.run("credential", "apply", "--upgrade", url=url)
 
     assert await list_visible(url) == ["staging", "test"]
     async with open_connection(url) as conn:
