@@ -219,8 +219,8 @@ async def apply_credential(
 ) -> Credential:
     """Create or change a credential so that it has this password and these workspaces. Idempotent.
 
-    Without a `choice`, a credential keeps its workspaces. `is_upgrade` says that its workers may have used the
-    system role so far. If any application's have, a new credential gets all workspaces, as they had.
+    Without a `choice`, a credential keeps its workspaces. `is_upgrade` says that its workers may have used
+    the system role so far. If any application's have, a new credential gets all workspaces, as they had.
 
     Raises:
         Conflict: `credential.retired` if the password was rotated away or revoked.
