@@ -56,7 +56,7 @@ ALTER TABLE release_workers ALTER release DROP NOT NULL, ALTER digests SET DEFAU
   -- expand-only: 0.3.0 always sets both, and its joins skip a row without a release
 ;
 ALTER TABLE release_workers ADD role text NOT NULL DEFAULT session_user, ADD workspace_ids uuid[],
-  ADD code jsonb, ADD is_forced boolean NOT NULL DEFAULT false, ADD answered_at timestamptz, ADD refusal text;
+  ADD code text, ADD is_forced boolean NOT NULL DEFAULT false, ADD answered_at timestamptz, ADD refusal text;
 ALTER TABLE work_kinds ADD role text NOT NULL DEFAULT session_user, ADD workspace_ids uuid[];
 
 GRANT SELECT, INSERT, UPDATE, DELETE ON workspace_releases, release_tasks, worker_releases TO runlane_system;

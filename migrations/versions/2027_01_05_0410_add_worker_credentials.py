@@ -167,7 +167,7 @@ _RULES: list[tuple[str, str, dict[str, str]]] = [
         {
             "SELECT": _SERVES_ANY_OWN,
             "UPDATE": f"role = session_user AND {_EXPIRES_SOON}",
-            "INSERT": f"{_SERVES_ONLY_OWN} AND {_EXPIRES_SOON} AND octet_length(code::text) < 67108864",
+            "INSERT": f"{_SERVES_ONLY_OWN} AND {_EXPIRES_SOON} AND octet_length(code) < 67108864",
         },
     ),
     (

@@ -29,7 +29,7 @@ UPDATE release_workers SET live_until = statement_timestamp() + $2::interval WHE
 _ANNOUNCE: Final = f"""
 WITH announced AS (
   INSERT INTO release_workers (worker, workspace_ids, code, is_forced, live_until)
-  VALUES ($1, $2, $3::text::jsonb, $4, statement_timestamp() + $5::interval))
+  VALUES ($1, $2, $3, $4, statement_timestamp() + $5::interval))
 SELECT pg_notify('{names.RELEASES_CHANNEL}', '')
 """
 _STANDINGS: Final = """

@@ -121,7 +121,8 @@ release_workers = table(
     nullable("reload_notice", sa.Text),  # Why a worker with --reload does not run the saved code.
     required("role", sa.Text, default="SESSION_USER"),  # The database role with which it connects.
     nullable("workspace_ids", ARRAY(sa.Uuid)),  # Those that it serves. NULL for all.
-    nullable("code", JSONB),  # What it has loaded.
+    # What it has loaded, as JSON. jsonb would sort the keys and turn 1e300 into an integer.
+    nullable("code", sa.Text),
     required("is_forced", sa.Boolean, default="false"),  # Even an earlier release is to become current.
     nullable("answered_at", Timestamp),  # When the server accepted or refused the code.
     nullable("refusal", sa.Text),

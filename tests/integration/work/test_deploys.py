@@ -294,7 +294,7 @@ async def test_breakpoint_explains_how_to_debug(
 async def test_hooks_surround_the_process_and_its_attempts(
     settings: Settings, pool: Pool, client: Client, tmp_path: Path
 ) -> None:
-    async with queue_worker(settings, **release(tmp_path, HOOKS)):
+    async with queue_worker(settings, **release(tmp_path, HOOKS), work_slots=1):
         await wait_for_workers(pool, 1)
         _, last = await to_thread(client.enqueue_many, "shop.welcome", [{"user": 0}, {"user": 1}])
         await client.aresult(last, 60)

@@ -110,7 +110,7 @@ class Project:
         return await (await to_thread(self.client.enqueue, "shop.quick", {})).aresult(60)
 
     async def find_problem(self) -> str:
-        return await self.pool.fetchval("SELECT error FROM parked_units WHERE loop = 'reload'") or ""
+        return await self.pool.fetchval("SELECT error FROM parked_units WHERE loop ~ '^reload'") or ""
 
 
 @pytest.fixture

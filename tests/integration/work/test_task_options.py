@@ -40,7 +40,7 @@ async def registered(pool: Pool, settings: Settings) -> None:
 async def test_retry_options(settings: Settings, pool: Pool, client: Client) -> None:
     await to_thread(tasks.picky.using(client).map, range(4))
     stubborn = await tasks.stubborn.using(client).aenqueue()
-    async with worker(settings):
+    async with worker(settings, work_slots=1):
         with pytest.raises(WorkFailed):
             await stubborn.aresult(60)
 

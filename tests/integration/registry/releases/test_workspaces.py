@@ -8,8 +8,10 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
+from pydantic import create_model
 
 from runlane.db.connection import Pool
+from runlane.registry.releases import model
 from runlane.work import triggers
 from runlane.work.applications import register_kinds, remove_replaced
 from runlane.work.registry import load_kinds, load_peer_kinds
@@ -137,6 +139,19 @@ async def deploy(pool: Pool, *workers: FakeWorker) -> dict[str, str]:
            WHERE d.deleted_at IS NULL"""
     )
     return {name: release.removeprefix("shop@") for name, release in rows}
+
+
+@pytest.mark.parametrize("default", [1e17, 1e300, -0.0])
+async def test_api_deploys_the_declaration_exactly_as_the_worker_has_loaded_it(
+    pool: Pool, workspace_id: UUID, default: float
+) -> None:
+    flow = Workflow("billing", create_model("Input", limit=(float, default)))
+    flow.wait("pause", "1s")
+
+    await deploy(pool, FakeWorker("worker", "shop", "1", ["shop"], [flow.spec]))
+
+    digests = await pool.fetchval("SELECT digests FROM worker_releases")
+    assert digests == [model.declare("shop", ["shop"], flow.spec)["digest"]]
 
 
 async def test_release_for_staging_spares_production_even_with_a_credential_for_both(
