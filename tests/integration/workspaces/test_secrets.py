@@ -13,7 +13,7 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.core.errors import Invalid, Unavailable
-from runlane.db.connection import Pool
+from runlane.db.connection import Pool, open_connection
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.scan_jobs.claims import ClaimRequest, attach_secrets, claim_jobs
@@ -42,17 +42,18 @@ async def set_secret(pool: Pool, settings: Settings, workspace_id: UUID, value: 
         )
 
 
-async def dump_database(pool: Pool) -> str:
-    """Return all rows of all tables as text."""
+async def dump_database(pool: Pool, settings: Settings) -> str:
+    """Return all rows of all tables as text. The owner reads those that are closed to the system role."""
     tables = await pool.fetch(
-        """SELECT c.oid::regclass::text AS name FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-           WHERE c.relkind = 'r' AND n.nspname = 'public'"""
+        """SELECT oid::regclass::text, has_table_privilege(oid, 'SELECT') FROM pg_class
+           WHERE relkind = 'r' AND relnamespace = 'public'::regnamespace"""
     )
-    rows = [
-        row["text"]
-        for table in tables
-        for row in await pool.fetch(f"SELECT t::text AS text FROM {table['name']} t")  # noqa: S608  # of ours
-    ]
+    async with open_connection(settings.database_url) as owner:
+        rows = [
+            row[0]
+            for name, is_readable in tables
+            for row in await (pool if is_readable else owner).fetch(f"SELECT t::text FROM {name} t")  # noqa: S608
+        ]
     bodies = await pool.fetch("SELECT body FROM job_results WHERE body IS NOT NULL")
     return "\n".join([*rows, *(row["body"].decode() for row in bodies)])
 
@@ -63,7 +64,7 @@ async def test_secret_lifecycle_never_reveals_the_value(caller: Caller, pool: Po
     listed = await caller.http.get("/v1/secrets")
     short = await caller.http.put("/v1/secrets/site", json={"value": "short"})
     odd = await caller.http.put("/v1/secrets/a%20b", json={"value": VALUE})
-    written = await dump_database(pool)
+    written = await dump_database(pool, api.settings)
     removed = await caller.http.delete("/v1/secrets/site")
 
     assert first.json()["id"] == again.json()["id"] == removed.json()["id"]
@@ -180,7 +181,7 @@ async def test_claim_reveals_the_secret_only_to_a_dedicated_worker(
     assert [dict(response.secrets) for response in responses] == [{}, {"site": VALUE}, {"site": VALUE}]
     assert responses[1].options["data"] == {"Authorization": {"secret_ref": "site"}}
     assert "q7Zw" not in repr(responses)
-    assert "q7Zw" not in await dump_database(pool)
+    assert "q7Zw" not in await dump_database(pool, settings)
 
 
 async def test_job_with_a_deleted_secret_fails_when_claimed(
@@ -300,7 +301,7 @@ async def test_scan_uses_the_secret_without_storing_it_anywhere(
         "SELECT a.argv[2] FROM job_attempts a JOIN jobs j ON j.id = a.job_id WHERE j.step_id = 'web'"
     )
     assert "q7Zw" not in argv
-    written = await dump_database(running.pool)
+    written = await dump_database(running.pool, settings)
     client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     history = await client.get_workflow_handle(names.run_workflow_id(run_id)).fetch_history()
     spools = [path.read_bytes() for path in running.folder.rglob("*") if path.is_file()]
