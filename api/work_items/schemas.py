@@ -135,7 +135,7 @@ class NewWorkItem(RequestModel):
         None,
         ge=PRIORITIES.start,
         lt=PRIORITIES.stop,
-        description="Overrides the kind's priority. Higher values run first.",
+        description="Overrides the kind's priority. Within a queue, higher values run first.",
     )
     run_after: Timestamp | None = Field(None, description="The earliest time at which the item may run.")
     delay_s: float = Field(

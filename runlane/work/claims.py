@@ -2,8 +2,11 @@
 """Claiming of work items, and recovery of expired leases.
 
 Each slot goes to the workspace with the fewest running items. Ties go to the workspace that the worker has
-served least recently, and then to the oldest item. Tenants choose their own priorities, so a priority only
-orders the items of one workspace.
+served least recently, and then to the oldest item. The queues of that workspace take turns by the same rule,
+so a priority only orders the items of one queue in one workspace.
+
+Only running items of the kinds in the claim are counted. Other kinds use other slots, so a queue with many of
+those running would otherwise never get one of these slots.
 
 A single SQL statement reads the head of each workspace's queues, chooses the workspaces and reads their first
 items. It skips rows that other workers have locked.
@@ -156,7 +159,14 @@ ORDER BY w.workspace_id, w.priority DESC, w.run_after, w.id LIMIT 1
 
 
 def _rank_sql(*, has_limits: bool) -> str:
-    """Build the subqueries that end with `ranked`, the candidates of a claim."""
+    """Build the subqueries that end with `ranked`, the candidates of a claim.
+
+    An item's `queue_place` is the number of items that its queue will be running once the item has started.
+    Its `place` is the same number for its workspace. The lowest goes first.
+
+    A workspace's second item comes after the first item of every workspace that is no busier. `shares` uses
+    this to avoid reading items that cannot be among the candidates.
+    """
     is_ready = f"""{runnable_sql("w")} AND w.run_after <= statement_timestamp()
   AND {_is_eligible_sql(has_limits)}"""
     is_due = f"{is_ready} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
@@ -175,21 +185,29 @@ def _rank_sql(*, has_limits: bool) -> str:
   UNION ALL
   SELECT n.* FROM queues q, LATERAL ({_next_head_sql(f"w.workspace_id > q.workspace_id AND {is_due}")}) AS n
 ), heads AS (
-  SELECT DISTINCT ON (workspace_id) * FROM queues ORDER BY workspace_id, priority DESC, run_after, id
+  SELECT DISTINCT ON (workspace_id) * FROM queues ORDER BY workspace_id, run_after, id
 ), busy AS MATERIALIZED (
-  SELECT workspace_id, count(*) AS items FROM work_items w WHERE {running_sql("w")} GROUP BY workspace_id
+  SELECT workspace_id, lane, count(*)::int AS items FROM work_items w
+  WHERE {running_sql("w")} AND w.kind = ANY($kinds::text[]) GROUP BY workspace_id, lane
 ), chosen AS (
-  SELECT h.workspace_id, coalesce(b.items, 0) AS running,
+  SELECT h.workspace_id,
+    coalesce((SELECT sum(items) FROM busy b WHERE b.workspace_id = h.workspace_id), 0) AS running,
     coalesce(array_position($recent_workspaces::uuid[], h.workspace_id), 0) AS recency
-  FROM heads h LEFT JOIN busy b USING (workspace_id)
-  ORDER BY running, recency, h.run_after, h.id LIMIT $candidates::bigint
+  FROM heads h ORDER BY running, recency, h.run_after, h.id LIMIT $candidates::bigint
+), shares AS (
+  SELECT *, $candidates::bigint + 1 - count(*) OVER (ORDER BY running) AS max_items FROM chosen
 ), ranked AS MATERIALIZED (
   SELECT c.workspace_id, c.recency, i.id, i.run_after, i.kind, i.limit_key, c.running + row_number() OVER (
-      PARTITION BY c.workspace_id ORDER BY i.priority DESC, i.run_after, i.id) AS place
-  FROM chosen c, unnest($queues::text[]) AS q (lane), LATERAL (
-    SELECT w.id, w.priority, w.run_after, w.kind, w.limit_key FROM work_items w
-    WHERE w.lane = q.lane AND w.workspace_id = c.workspace_id AND {is_due}
-    ORDER BY w.priority DESC, w.run_after, w.id LIMIT $candidates::bigint
+      PARTITION BY c.workspace_id ORDER BY i.queue_place, i.queue_recency, i.run_after, i.id) AS place
+  FROM shares c, unnest($queues::text[]) AS q (lane), LATERAL (
+    SELECT w.id, w.run_after, w.kind, w.limit_key,
+      (SELECT coalesce(array_position($recent_queues::text[], c.workspace_id || '/' || q.lane), 0))
+        AS queue_recency,
+      coalesce((SELECT items FROM busy b WHERE b.workspace_id = c.workspace_id AND b.lane = q.lane), 0)
+        + row_number() OVER (ORDER BY w.priority DESC, w.run_after, w.id ROWS UNBOUNDED PRECEDING)
+        AS queue_place
+    FROM work_items w WHERE w.lane = q.lane AND w.workspace_id = c.workspace_id AND {is_due}
+    ORDER BY w.priority DESC, w.run_after, w.id LIMIT c.max_items
   ) AS i
   ORDER BY place, c.recency, i.run_after, i.id LIMIT $candidates::bigint
 )"""
@@ -302,6 +320,7 @@ def _build_parameters(request: WorkClaimRequest, claim_lane: str, max_recovered:
         "queues": eligible_queues(claim_lane, request.queues),
         "is_prefetch": request.is_prefetch,
         "recent_workspaces": request.recent_workspaces,
+        "recent_queues": request.recent_queues,
         "only": request.only,
         "overridden": request.overridden,
         "grace": GRACE,

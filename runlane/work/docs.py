@@ -17,7 +17,7 @@ def render_kinds() -> str:
         "<!-- Generated from runlane/work/kinds.py and payloads.py by `runlane admin docs`. Do not edit. -->",
         "# Work kinds",
         "These kinds are built in. An application can add kinds or replace their handlers, as\n"
-        "[Write a task](../guides/tasks.md) describes. Higher priorities are claimed first.",
+        "[Write a task](../guides/tasks.md) describes. Within a queue, higher priorities go first.",
         "\n".join(["| kind | queue | priority | lease | attempt timeout | attempts |", "|-|-|-|-|-|-|"])
         + "".join(f"\n{_render_row(kind, defaults)}" for kind in BUILT_IN_KINDS),
         "## Payloads",

@@ -90,6 +90,12 @@ class WorkClaimRequest:
     ] = ()  # Kinds that it leaves to applications; see `applications.list_overridden`.
     only: Sequence[UUID] | None = None  # If set, no other item is claimed or recovered.
     may_recover: bool = True  # Whether to requeue the items whose leases have expired.
+    recent_queues: tuple[str, ...] = ()  # Like `recent_workspaces`. Each is a `queue_key`.
+
+
+def queue_key(workspace_id: UUID, queue: str) -> str:
+    """Identify one workspace's queue. The claim statement builds the same text."""
+    return f"{workspace_id}/{queue}"
 
 
 @dataclass(frozen=True, slots=True)

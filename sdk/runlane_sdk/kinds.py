@@ -168,7 +168,7 @@ class WorkKind(Generic[PayloadT_co]):
     queue: str = ClaimLane.GENERAL
     """The named queue in which items wait."""
     priority: int = DEFAULT_PRIORITY
-    """Higher priorities are claimed first within a workspace. Defaults to 5."""
+    """Higher priorities are claimed first within a workspace's queue. Defaults to 5."""
     lease: timedelta = TASK_LEASE
     """How long an unresponsive worker keeps an item (default: 30 seconds). A live one renews the lease."""
     timeout: timedelta | None = None

@@ -11,15 +11,19 @@ import time
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, TypeVar
 from uuid import UUID
 
+from runlane.work.model import queue_key
 from runlane.work.runner.in_flight import InFlightItem
+
+GroupT = TypeVar("GroupT")
 
 WINDOW_S: Final = 0.1
 """An attempt is quick if it ends within this time."""
 MAX_WAIT_S: Final = 1.0
-MAX_RECENT_WORKSPACES: Final = 1_000
+MAX_RECENT: Final = 1_000
+"""For how many workspaces, and how many queues, a worker remembers the order in which it served them."""
 
 MIN_STREAK: Final = 50
 """The number of quick attempts in a row after which prefetching begins."""
@@ -54,14 +58,17 @@ class PrefetchLimit:
 class WaitingItems:
     """Work items that have been claimed but not started.
 
-    Workspaces take turns, and each one's items are ordered by priority and then by claim time.
+    Workspaces take turns, and so do the queues of each workspace. The items of a queue are ordered by
+    priority and then by claim time.
+
     Items that have waited for `MAX_WAIT_S` since their claim are removed and passed to `on_overdue`.
     """
 
     def __init__(self, on_overdue: Callable[[list[InFlightItem]], None]) -> None:
         self._on_overdue = on_overdue
         self._items: list[InFlightItem] = []
-        self._recent: dict[UUID, None] = {}  # An ordered set.
+        self._recent_workspaces: dict[UUID, None] = {}  # An ordered set.
+        self._recent_queues: dict[str, None] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
@@ -70,17 +77,17 @@ class WaitingItems:
     @property
     def recent_workspaces(self) -> tuple[UUID, ...]:
         """The workspaces whose items have been taken to start, the latest last."""
-        return tuple(self._recent)
+        return tuple(self._recent_workspaces)
+
+    @property
+    def recent_queues(self) -> tuple[str, ...]:
+        """The `queue_key` of each queue whose items have been taken to start, the latest last."""
+        return tuple(self._recent_queues)
 
     def add(self, items: Iterable[InFlightItem]) -> None:
-        recency = {workspace_id: index for index, workspace_id in enumerate(self._recent)}
-        turns: Counter[UUID] = Counter()
-        order = {}
-        for item in sorted([*self._items, *items], key=_priority_order):
-            workspace_id = item.claimed.workspace_id
-            turns[workspace_id] += 1
-            order[item] = turns[workspace_id], recency.get(workspace_id, -1), item.claimed_at
-        self._items = sorted(order, key=order.__getitem__)
+        by_priority = sorted([*self._items, *items], key=_priority_order)
+        by_queue = _take_turns(by_priority, _get_queue, self._recent_queues)
+        self._items = _take_turns(by_queue, _get_workspace, self._recent_workspaces)
 
     def take_first(self, condition: Callable[[InFlightItem], bool]) -> InFlightItem | None:
         """Remove and return the first item that meets a condition, or None if there is none."""
@@ -96,10 +103,8 @@ class WaitingItems:
 
     def _take(self, index: int) -> InFlightItem:
         item = self._items.pop(index)
-        self._recent.pop(item.claimed.workspace_id, None)
-        self._recent[item.claimed.workspace_id] = None
-        if len(self._recent) > MAX_RECENT_WORKSPACES:
-            del self._recent[next(iter(self._recent))]
+        _mark_served(self._recent_workspaces, _get_workspace(item))
+        _mark_served(self._recent_queues, _get_queue(item))
         return item
 
     def take_all(self) -> list[InFlightItem]:
@@ -129,3 +134,32 @@ class WaitingItems:
 
 def _priority_order(item: InFlightItem) -> tuple[int, float]:
     return -item.claimed.priority, item.claimed_at
+
+
+def _get_workspace(item: InFlightItem) -> UUID:
+    return item.claimed.workspace_id
+
+
+def _get_queue(item: InFlightItem) -> str:
+    return queue_key(item.claimed.workspace_id, item.claimed.queue)
+
+
+def _take_turns(
+    items: Iterable[InFlightItem], get_group: Callable[[InFlightItem], GroupT], recent: Iterable[GroupT]
+) -> list[InFlightItem]:
+    """Interleave the groups, beginning with the least recently served. Each keeps the order of its items."""
+    recency = {group: index for index, group in enumerate(recent)}
+    turns: Counter[GroupT] = Counter()
+    order = {}
+    for item in items:
+        group = get_group(item)
+        turns[group] += 1
+        order[item] = turns[group], recency.get(group, -1), item.claimed_at
+    return sorted(order, key=order.__getitem__)
+
+
+def _mark_served(recent: dict[GroupT, None], group: GroupT) -> None:
+    recent.pop(group, None)
+    recent[group] = None
+    if len(recent) > MAX_RECENT:
+        del recent[next(iter(recent))]

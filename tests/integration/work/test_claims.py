@@ -9,7 +9,7 @@ import pytest
 
 from runlane.db.connection import Pool, encode_json
 from runlane.work.claims import claim_items
-from runlane.work.model import ReportOutcome, WorkClaimRequest
+from runlane.work.model import ReportOutcome, WorkClaimRequest, queue_key
 from runlane.work.states import GRACE, QUARANTINED
 from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.work.work_queue_harness import (
@@ -81,9 +81,68 @@ async def test_priority_orders_only_the_items_of_one_workspace(
     other = await another_workspace(pool)
     urgent = await queue.add(*(item(priority=1_000 - n, queue=name) for n in range(200)))
     await queue.claim(2)
-    low, high = await other.add(item(priority=-1_000), item(priority=10, kind=OTHER_KIND, queue=other_name))
+    low, high = await other.add(
+        item(priority=-1_000, queue=other_name), item(priority=10, kind=OTHER_KIND, queue=other_name)
+    )
 
     assert claimed_ids(await queue.claim(3)) == [high, low, urgent[2]]
+
+
+async def test_backlog_of_one_queue_does_not_starve_another(queue: QueueHarness) -> None:
+    backlog = await queue.add(*(item(n, priority=1_000) for n in range(50)))
+    await queue.claim(2)
+    late = await queue.add(*(item(n, priority=-1_000, queue="extraction") for n in range(4)))
+
+    assert claimed_ids(await queue.claim(1)) == [late[0]]
+    assert claimed_ids(await queue.claim(4)) == [late[1], backlog[2], late[2], backlog[3]]
+
+
+async def test_priority_orders_each_queue_while_queues_take_turns(queue: QueueHarness) -> None:
+    low, high = await queue.add(item(priority=8), item(priority=9))
+    other_low, other_high = await queue.add(*(item(priority=n, queue="extraction") for n in (1, 2)))
+
+    assert claimed_ids(await queue.claim(4)) == [high, other_high, low, other_low]
+
+
+@pytest.mark.parametrize(
+    ("served", "expected"),
+    [
+        ([], "general"),
+        (["general"], "extraction"),
+        (["general", "extraction"], "general"),
+        (["extraction", "general"], "extraction"),
+    ],
+)
+async def test_tie_goes_to_the_queue_that_was_served_least_recently(
+    queue: QueueHarness, served: list[str], expected: str
+) -> None:
+    await queue.add(item(), item(priority=9, queue="extraction"))
+    recent = [queue_key(queue.workspace_id, name) for name in served]
+
+    (claimed,) = await queue.claim(1, recent_queues=recent)
+
+    assert claimed.queue == expected
+
+
+async def test_more_queues_give_a_workspace_no_more_slots(queue: QueueHarness, pool: Pool) -> None:
+    other = await another_workspace(pool)
+    own_items = await queue.add(item(), item(queue="extraction"), item(), item(queue="extraction"))
+    other_items = await other.add(item(), item(), item())
+
+    assert claimed_ids(await queue.claim(4)) == [own_items[0], other_items[0], own_items[1], other_items[1]]
+
+
+@pytest.mark.parametrize("rival", ["queue", "workspace"])
+async def test_running_items_of_other_kinds_cost_no_turn(queue: QueueHarness, pool: Pool, rival: str) -> None:
+    await queue.add(*(item(n, kind=OTHER_KIND) for n in range(10)))
+    await queue.claim(10)
+    (own,) = await queue.add(item())
+    other = queue if rival == "queue" else await another_workspace(pool)
+    backlog = await other.add(*(item(n, queue="extraction") for n in range(5)))
+    request = WorkClaimRequest("w", {"general": 2}, {KIND: DEFAULT_LEASE})
+
+    async with pool.acquire() as conn, conn.transaction():
+        assert claimed_ids(await claim_items(conn, request)) == [own, backlog[0]]
 
 
 async def test_general_capacity_accepts_items_of_any_queue(queue: QueueHarness) -> None:

@@ -6,7 +6,7 @@ Set `WORK_MODEL_STEPS=10000` for a long run, as `./dev chaos --model` does.
 import asyncio
 import os
 from collections import Counter
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine, Iterator, Sequence
 from dataclasses import replace
 from itertools import product
 from typing import Any, Final, TypeVar
@@ -28,7 +28,7 @@ from runlane.db.connection import Connection, Pool, encode_json, open_pool
 from runlane.maintenance.invariants import INVARIANTS, InvariantTiming
 from runlane.work.claims import PLANNER_SETTINGS, claim_items
 from runlane.work.limits import build_rules
-from runlane.work.model import ClaimedItem, NewItem, WorkClaimRequest
+from runlane.work.model import ClaimedItem, NewItem, WorkClaimRequest, queue_key
 from runlane.work.states import GRACE
 from runlane_sdk import Limit, Payload, WorkKind
 from tests.support.databases import Database
@@ -167,17 +167,28 @@ class WorkQueue(RuleBasedStateMachine):
         capacity=st.integers(0, 4),
         reserved=st.integers(0, 2),
         served=st.sampled_from([(), (0,), (1,), (0, 1), (1, 0)]),
+        served_queues=st.lists(
+            st.tuples(st.integers(0, 1), st.sampled_from(["general", "extraction"])), unique=True
+        ),
     )
-    def claim(self, worker: str, capacity: int, reserved: int, served: tuple[int, ...] = ()) -> None:
+    def claim(
+        self,
+        worker: str,
+        capacity: int,
+        reserved: int,
+        served: tuple[int, ...] = (),
+        served_queues: Sequence[tuple[int, str]] = (),
+    ) -> None:
         recent = [self.queues[index].workspace_id for index in served]
+        queues = [queue_key(self.queues[index].workspace_id, name) for index, name in served_queues]
         self.model.recover(self.model.items)
-        claimed = self.run(self.queues[0].claim(capacity, worker, recent, extraction=reserved))
+        claimed = self.run(self.queues[0].claim(capacity, worker, recent, queues, extraction=reserved))
         rows = self.run(self.pool.fetch("SELECT id, run_after FROM work_items WHERE run_after <= now()"))
         run_after = {row["id"]: row["run_after"] for row in rows}
-        of_extraction = self.model.expected_claims(worker, reserved, "extraction", run_after, recent)
+        of_extraction = self.model.expected_claims(worker, reserved, "extraction", run_after, recent, queues)
         for entry in claimed[: len(of_extraction)]:
             self.model.claim(entry.ref, worker)
-        of_all = self.model.expected_claims(worker, capacity, None, run_after, recent)
+        of_all = self.model.expected_claims(worker, capacity, None, run_after, recent, queues)
         for entry in claimed[len(of_extraction) :]:
             self.model.claim(entry.ref, worker)
         assert [claim.ref.id for claim in claimed] == of_extraction + of_all

@@ -101,7 +101,7 @@ QUEUES = ["extraction", "general"]
 CLAIM = {
     "worker": "w", "limit": 16, "kinds": [KIND], "leases": [timedelta(seconds=300)], "candidates": 40,
     "grace": timedelta(0), "max_recovered": 10, "queues": QUEUES, "is_prefetch": False,
-    "recent_workspaces": (), "only": None, "overridden": (),
+    "recent_workspaces": (), "recent_queues": (), "only": None, "overridden": (),
 }  # fmt: skip
 NEXT_DUE = CLAIM | {"queues": ["general"], "horizon": timedelta(seconds=5)}
 

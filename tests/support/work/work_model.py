@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from uuid import UUID
 
-from runlane.work.model import ClaimRef, NewItem, RejectionReason, ReportOutcome
+from runlane.work.model import ClaimRef, NewItem, RejectionReason, ReportOutcome, queue_key
 from runlane.work.states import MAX_LOSSES
 from runlane_sdk.kinds import Limit, Payload, WorkKind
 
@@ -32,6 +32,10 @@ class ModelItem:
     is_stale: bool = False
     is_recoverable: bool = False
     is_archived: bool = False
+
+    @property
+    def queue_key(self) -> str:
+        return queue_key(self.workspace_id, self.item.queue)
 
     @property
     def is_suspect(self) -> bool:
@@ -98,9 +102,11 @@ class QueueModel:
         queue: str | None,
         run_after: dict[UUID, datetime],
         recent: Sequence[UUID] = (),
+        recent_queues: Sequence[str] = (),
     ) -> list[UUID]:
         """Return the ids that a claim should return, in order. `run_after` contains only due items."""
         running = Counter(item.workspace_id for item in self.with_status("running"))
+        running_in_queue = Counter(item.queue_key for item in self.with_status("running"))
         due = [
             item
             for item in self.with_status("runnable")
@@ -115,12 +121,18 @@ class QueueModel:
             recency = recent.index(item.workspace_id) if item.workspace_id in recent else -1
             return running[item.workspace_id], recency, run_after[item.id], item.id
 
+        def queue_turn(item: ModelItem) -> tuple[int, int, datetime, UUID]:
+            recency = recent_queues.index(item.queue_key) if item.queue_key in recent_queues else -1
+            return running_in_queue[item.queue_key], recency, run_after[item.id], item.id
+
         claimed: list[UUID] = []
         while due and len(claimed) < capacity:
-            heads = {item.workspace_id: item for item in reversed(due)}
+            queue_heads = {item.queue_key: item for item in reversed(due)}.values()
+            heads = {item.workspace_id: item for item in sorted(queue_heads, key=queue_turn, reverse=True)}
             chosen = min(heads.values(), key=turn)
             due.remove(chosen)
             running[chosen.workspace_id] += 1
+            running_in_queue[chosen.queue_key] += 1
             claimed.append(chosen.id)
         return claimed
 

@@ -62,10 +62,19 @@ class QueueHarness:
         return [result.id for result in await self.enqueue(*items)]
 
     async def claim(
-        self, capacity: int = 1, worker: str = "w1", recent: Sequence[UUID] = (), **claim_lanes: int
+        self,
+        capacity: int = 1,
+        worker: str = "w1",
+        recent: Sequence[UUID] = (),
+        recent_queues: Sequence[str] = (),
+        **claim_lanes: int,
     ) -> list[ClaimedItem]:
         request = WorkClaimRequest(
-            worker, {**claim_lanes, "general": capacity}, LEASES, recent_workspaces=tuple(recent)
+            worker,
+            {**claim_lanes, "general": capacity},
+            LEASES,
+            recent_workspaces=tuple(recent),
+            recent_queues=tuple(recent_queues),
         )
         async with self.pool.acquire() as conn, conn.transaction():
             return await claim_items(conn, request)
