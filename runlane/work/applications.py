@@ -7,7 +7,7 @@ that both serve.
 """
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final
@@ -82,6 +82,11 @@ FROM unnest($specs::jsonb[], $signatures::text[], $workflows::text[])
 ON CONFLICT (name, worker) DO UPDATE SET live_until = excluded.live_until,
   workspace_ids = excluded.workspace_ids
 RETURNING old.live_until IS NULL OR old.live_until < statement_timestamp() AS has_started
+"""
+
+_RECORD_FULL_SLOTS: Final = """
+UPDATE work_kinds SET full_slots = $claim_lanes::jsonb ->> name
+WHERE worker = $worker AND full_slots IS DISTINCT FROM $claim_lanes::jsonb ->> name
 """
 
 
@@ -213,6 +218,12 @@ async def register_kinds(
     if any(await query.fetch_values(conn, _REGISTER, **parameters)):
         await query.execute(conn, _NOTIFY)
     await remove_replaced(conn, worker)
+
+
+async def record_full_slots(conn: Connection, worker: str, claim_lanes: Mapping[str, str]) -> None:
+    """Publish the kinds for which a worker has no free slot, each with the claim lane of its slots."""
+    await locks.lock(conn, _LOCK)  # The worker's heartbeat updates the same rows in another order.
+    await query.execute(conn, _RECORD_FULL_SLOTS, worker=worker, claim_lanes=dict(claim_lanes))
 
 
 async def remove_replaced(conn: Connection, worker: str) -> None:

@@ -6,9 +6,10 @@ workspace and, if the rule is keyed, the same `limit_key`. Concurrency is counte
 no counter to repair after a crash. Rates are sliding windows over `work_starts`.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any, Final
+from uuid import UUID
 
 from runlane.db import locks, query
 from runlane.db.connection import Connection
@@ -96,6 +97,12 @@ NEXT_CHECK: Final = """
 (SELECT min(least(expires_at, statement_timestamp() + interval '1 s')) FROM used WHERE free <= 0)
 """
 
+_FIND_LIMITED: Final = f"""
+WITH {USAGE}
+SELECT w.id FROM work_items w
+WHERE w.workspace_id = $workspace_id AND w.id = ANY($item_ids::uuid[]) AND NOT {HAS_CAPACITY}
+"""
+
 _TRY_LOCKS: Final = "SELECT name FROM unnest($1::text[]) AS name WHERE NOT " + locks.try_lock_sql(
     "'work_limit/' || name"
 )
@@ -131,6 +138,19 @@ async def lock_limited_kinds(conn: Connection, request: WorkClaimRequest) -> Wor
     leases = {kind: lease for kind, lease in request.leases.items() if kind not in skipped}
     return replace(
         request, leases=leases, limits=[rule for rule in request.limits if rule["name"] not in busy]
+    )
+
+
+async def find_limited_items(
+    conn: Connection, workspace_id: UUID, item_ids: Sequence[UUID], kinds: Collection[AnyKind]
+) -> set[UUID]:
+    """Return those of the items that a concurrency limit, a rate limit or an order holds back right now."""
+    if not (rules := build_rules(kinds)):
+        return set()
+    return set(
+        await query.fetch_values(
+            conn, _FIND_LIMITED, workspace_id=workspace_id, item_ids=item_ids, rules=rules
+        )
     )
 
 

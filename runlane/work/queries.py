@@ -2,14 +2,14 @@
 """Read-only queries for work items: lists, counts, and one item with its history and dependencies."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy import ColumnElement, FromClause, ScalarSelect, Table, Text, any_, case, exists, func, select
 from sqlalchemy.dialects.postgresql import array
-from sqlalchemy.sql import literal_column, text
+from sqlalchemy.sql import literal_column, null, text
 from sqlalchemy.types import Integer
 
 from runlane.core.names import RUN_PREFIX
@@ -28,13 +28,15 @@ from runlane.db.tables import (
 )
 from runlane.work.dead_letters import WorkDeadLetterSummary, list_item_dead_letters
 from runlane.work.kinds import BUILT_IN_KINDS
+from runlane.work.limits import find_limited_items
 from runlane.work.model import AttemptOutcome, ItemSelector
-from runlane.work.registry import BUILT_IN, IS_LIVE
+from runlane.work.registry import BUILT_IN, IS_LIVE, load_kinds
 from runlane.work.release_tasks import is_left_alone_sql
 from runlane.work.states import (
     ENDED,
     WorkStatus,
     count_attempts_sql,
+    has_no_predecessor_sql,
     has_paused_run_sql,
     is_held_sql,
     is_snoozed_sql,
@@ -103,6 +105,7 @@ class WorkItem:
     reason: str | None = described("Why the item failed or was cancelled.")
     last_error: str | None
     warning: str | None = described("Why the item is not making progress, if it is paused or lacks a worker.")
+    wait_reason: str | None = described("Set if the item only waits for a free slot. Names the setting.")
     created_at: datetime
     ended_at: datetime | None
     archived_at: datetime | None
@@ -182,6 +185,24 @@ class WorkCount:
     due: int = described("How many of these items can be claimed now.")
 
 
+@dataclass(frozen=True, slots=True)
+class WaitExplanation:
+    """Why a work item is not making progress. At most one field is set."""
+
+    warning: str | None = None
+    """A problem that needs somebody's attention. It marks the item's step as blocked."""
+    wait_reason: str | None = None
+    """An ordinary wait, which ends by itself."""
+
+
+@dataclass(frozen=True, slots=True)
+class _WaitRow:
+    id: UUID
+    kind: str
+    warning: str | None
+    full_slots: str | None
+
+
 # Follows pending dependencies to the ends of their chains. Failed and cancelled items sort first, so that the
 # limit does not cut them off.
 _BLOCKERS: Final = f"""
@@ -233,12 +254,15 @@ _SNOOZED_UNTIL: Final = case(
     (work_items.c.run_after <= func.statement_timestamp(), None),
     (text(is_snoozed_sql("work_items")), work_items.c.run_after),
 )
-_HAS_WORKER: Final = exists().where(
+_IS_ITS_WORKER: Final = (
     work_kinds.c.name == work_items.c.kind,
     text(serves_sql("work_kinds", "work_items.workspace_id")),
     IS_LIVE,
     (func.cardinality(work_kinds.c.lanes) == 0) | (work_items.c.lane == any_(work_kinds.c.lanes)),
 )
+_HAS_WORKER: Final = exists().where(*_IS_ITS_WORKER)
+_HAS_NOT_REFUSED: Final = func.array_position(work_items.c.refused_by, work_kinds.c.worker).is_(None)
+_IS_NOT_LEFT_ALONE: Final = text(f"NOT {is_left_alone_sql('work_kinds.worker', 'work_items')}")
 
 
 def _is_stalled(items: FromClause) -> ColumnElement[bool]:
@@ -287,17 +311,39 @@ ITEM_WARNING: Final = case(
         "or moved, give it this name with @task(name=…).",
     ),
     (
-        ~_HAS_WORKER.where(func.array_position(work_items.c.refused_by, work_kinds.c.worker).is_(None)),
+        ~_HAS_WORKER.where(_HAS_NOT_REFUSED),
         "No running worker can parse this payload, or has the version that its run needs; see the last "
         "error. Deploy code that can, or cancel it.",
     ),
     (
-        ~_HAS_WORKER.where(text(f"NOT {is_left_alone_sql('work_kinds.worker', 'work_items')}")),
+        ~_HAS_WORKER.where(_IS_NOT_LEFT_ALONE),
         "Only workers of replaced releases are running, and they leave it to the current release. Start one "
         "of its workers, or use `runlane workflow rollback`.",
     ),
     else_="It waits for an item whose worker" + _RELEASE_HINT + _STALLED_WORKER_AHEAD,
 )
+
+# The claim lane whose slots a due item needs, if every worker that could claim the item is full. Workers
+# publish that themselves, because a workspace cannot see the items of others in their slots.
+_FULL_SLOTS: Final = case(
+    (work_items.c.status != WorkStatus.RUNNABLE, None),
+    (work_items.c.run_after > func.statement_timestamp(), None),
+    (
+        text(has_no_predecessor_sql("work_items")),
+        select(func.max(work_kinds.c.full_slots))
+        .where(*_IS_ITS_WORKER, _HAS_NOT_REFUSED, _IS_NOT_LEFT_ALONE)
+        .having(func.count() == func.count(work_kinds.c.full_slots))
+        .correlate(work_items)
+        .scalar_subquery(),
+    ),
+)
+_SLOT_WAITS: Final = {
+    "general": "Waiting for a free slot. To run more at once, raise RUNLANE_WORK_SLOTS or add a worker.",
+    "async": (
+        "Waiting for a free async slot. To run more at once, raise RUNLANE_WORK_ASYNC_SLOTS or add a worker."
+    ),
+}
+
 _SELECT: Final = select(
     *query.columns(
         work_items,
@@ -307,6 +353,7 @@ _SELECT: Final = select(
         snoozed_until=_SNOOZED_UNTIL,
         last_error=_LAST_ERROR,
         warning=ITEM_WARNING,
+        wait_reason=null(),  # See `_add_wait_reasons`.
     )
 )
 
@@ -340,10 +387,44 @@ async def list_items(
     """Return a page of the workspace's work items that match `filters`."""
     statement = _select_items(workspace_id, filters)
     if filters.selector.status is None:
-        return await fetch_page(conn, statement, _ORDERS, request, WorkItem)
-    return await fetch_page(
-        conn, statement, _STATUS_ORDERS, request, WorkItem, fixed_keys=[work_items.c.status]
+        page = await fetch_page(conn, statement, _ORDERS, request, WorkItem)
+    else:
+        page = await fetch_page(
+            conn, statement, _STATUS_ORDERS, request, WorkItem, fixed_keys=[work_items.c.status]
+        )
+    return replace(page, items=await _add_wait_reasons(conn, workspace_id, page.items))
+
+
+async def explain_waits(
+    conn: Connection, workspace_id: UUID, item_ids: Sequence[UUID]
+) -> dict[UUID, WaitExplanation]:
+    """Return an explanation for each of these items that has a warning or only waits for a free slot."""
+    if not item_ids:
+        return {}
+    item = work_items.c
+    statement = select(item.id, item.kind, ITEM_WARNING.label("warning"), _FULL_SLOTS.label("full_slots"))
+    rows = await query.fetch_all(
+        conn, statement.where(item.workspace_id == workspace_id, query.any_of(item.id, item_ids)), _WaitRow
     )
+    explanations = {row.id: WaitExplanation(warning=row.warning) for row in rows if row.warning}
+    if waiting := [row for row in rows if row.full_slots and not row.warning]:
+        # More slots would not help an item that a limit holds back.
+        kinds = await load_kinds(conn, workspace_id, {row.kind for row in waiting})
+        limited = await find_limited_items(conn, workspace_id, [row.id for row in waiting], kinds.values())
+        for row in waiting:
+            if row.id not in limited and row.full_slots in _SLOT_WAITS:
+                explanations[row.id] = WaitExplanation(wait_reason=_SLOT_WAITS[row.full_slots])
+    return explanations
+
+
+async def _add_wait_reasons(
+    conn: Connection, workspace_id: UUID, items: Sequence[WorkItem]
+) -> list[WorkItem]:
+    runnable = [item.id for item in items if item.status is WorkStatus.RUNNABLE and not item.warning]
+    found = await explain_waits(conn, workspace_id, runnable)
+    return [
+        replace(item, wait_reason=found[item.id].wait_reason) if item.id in found else item for item in items
+    ]
 
 
 async def count_items_by(
@@ -380,6 +461,7 @@ async def get_item(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkI
     """
     statement = _SELECT.where(work_items.c.workspace_id == workspace_id, work_items.c.id == item_id)
     row = require_found(await query.fetch_optional(conn, statement, WorkItem), "work_item", item_id)
+    (row,) = await _add_wait_reasons(conn, workspace_id, [row])
     return WorkItemDetail(
         **get_values(row),
         **await _fetch_details(conn, workspace_id, item_id),

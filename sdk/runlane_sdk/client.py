@@ -377,14 +377,15 @@ class Client(RestClient):
     def _watch(self, item_id: UUID | str, timeout: float | None) -> Iterator[WorkItem | timedelta]:
         """Yield times to sleep, and then the item once it is done."""
         start_by = warn_at = time.monotonic() + MAX_WAIT_FOR_START_S
-        warning = ""
+        explanation = ""
         for item in _poll(lambda: self.get_item(item_id), timeout):
             if isinstance(item, timedelta) or item.status == "done":
                 yield item
                 continue
             subject = f"Item {item.id} ({item.kind})"
-            if (warning := item.warning or "") and time.monotonic() > warn_at:
-                logging.getLogger(__name__).warning("%s is waiting. %s", subject, warning)
+            explanation = item.warning or item.wait_reason or ""
+            if item.warning and time.monotonic() > warn_at:
+                logging.getLogger(__name__).warning("%s is waiting. %s", subject, item.warning)
                 warn_at = math.inf
             if item.status in _UNSUCCESSFUL:
                 raise WorkFailed.from_item(item)
@@ -403,7 +404,7 @@ class Client(RestClient):
                     "worker slot. Read the result in a task enqueued with after=[item], or pass a timeout.",
                     code="work.not_started",
                 )
-        raise TimeoutError(f"Work item {item_id} did not end within {timeout} s. {warning}".strip())
+        raise TimeoutError(f"Work item {item_id} did not end within {timeout} s. {explanation}".strip())
 
     def start_run(
         self,

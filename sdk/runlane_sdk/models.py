@@ -34,6 +34,8 @@ class WorkItem(WorkItemSummary):
     progress: Any
     last_error: str | None
     warning: str | None
+    wait_reason: str | None = None
+    """Set if the call only waits for a free slot. It names the setting to raise."""
     blocked_by: list[WorkItemSummary]
 
 

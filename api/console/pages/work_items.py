@@ -116,6 +116,7 @@ async def show_item(context: Context, item_id: UUID) -> View | Response:
     blocks = [
         Facts(facts),
         Text("Warning", item.warning),
+        Text("Wait reason", item.wait_reason, is_prose=True),
         Log("Last error", item.last_error),
         Table(item.blocked_by, related, title="Blocked by"),
         *list_attempts(item.id, item.attempt_history, item.last_error, is_skipped=item.reason == SKIPPED),

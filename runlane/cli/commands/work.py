@@ -58,7 +58,7 @@ MORE_COLUMNS = (
     Column("KEY", "key"), Column("RUN AFTER", "run_after"), Column("FAILURES", "failures"),
     Column("MANUAL RETRIES", "epoch"), Column("WORKER", "worker"), Column("LEASE UNTIL", "lease_expires_at"),
     Column("PREDECESSOR", "predecessor_id"), Column("AGED", "aged"), Column("ARCHIVED", "archived_at"),
-    Column("SNOOZES", "snoozes"), Column("WARNING", "warning"),
+    Column("SNOOZES", "snoozes"), Column("WARNING", "warning"), Column("WAIT REASON", "wait_reason"),
 )  # fmt: skip
 RELATED_COLUMNS = (Column("ID", "id"), Column("KIND", "kind"), Column("STATUS", "status"))
 SECTIONS = {
@@ -119,7 +119,7 @@ def show(item: ItemId, as_json: JsonFlag = False) -> None:
     if as_json:
         print_json(found)
         return
-    fields = [(column.heading, found[column.key]) for column in (*COLUMNS, *MORE_COLUMNS)]
+    fields = [(column.heading, found.get(column.key)) for column in (*COLUMNS, *MORE_COLUMNS)]
     print_fields(
         [*fields, *((name.upper(), json.dumps(found[name])) for name in ("payload", "result", "usage"))]
     )
@@ -391,7 +391,8 @@ def _wait_result(item: Json) -> WaitResult:
         first = barriers[0]
         message = f"Item {item['id']} is blocked by {first['kind']} {first['id']}: {first['status']}"
         return WaitResult(item, message, exit_codes[first["status"]])
-    warning = f". {item['warning']}" if item.get("warning") else ""
+    explanation = item.get("warning") or item.get("wait_reason")
+    suffix = f". {explanation}" if explanation else ""
     return WaitResult(
-        item, f"Item {item['id']}: {status}{warning}", exit_codes.get(status, ExitCode.TIMED_OUT)
+        item, f"Item {item['id']}: {status}{suffix}", exit_codes.get(status, ExitCode.TIMED_OUT)
     )

@@ -183,6 +183,7 @@ work_kinds = table(
     required("workflow", sa.Text, default="''"),  # Set for a step's own function, and empty for a task.
     required("role", sa.Text, default="SESSION_USER"),  # The database role with which the worker connects.
     nullable("workspace_ids", ARRAY(sa.Uuid)),  # Those that the worker serves. NULL for all.
+    nullable("full_slots", sa.Text),  # The claim lane of the kind's slots, while none of them is free.
     sa.PrimaryKeyConstraint("name", "worker"),
 )
 

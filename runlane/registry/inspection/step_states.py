@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The queries behind `lifecycle.status_text`. Any number of runs takes at most five."""
+"""The queries behind `lifecycle.status_text`. Any number of runs takes at most seven."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -7,13 +7,10 @@ from dataclasses import replace
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import select
-
 from runlane.core.hosts import format_endpoint
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.db.tables import work_items
 from runlane.registry.inspection.outcome import REASON_DESCRIPTIONS, summarize_error
 from runlane.registry.jobs.elements import element_sql, name_element
 from runlane.registry.lifecycle.blocked_reasons import BlockCode, join_reasons, load_reasons
@@ -23,7 +20,7 @@ from runlane.registry.lifecycle.status_text import JobState, RunState, StepState
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.work.kinds import AnyKind
 from runlane.work.model import AttemptOutcome
-from runlane.work.queries import ITEM_WARNING
+from runlane.work.queries import WaitExplanation, explain_waits
 from runlane.work.registry import load_kinds
 from runlane.work.states import WorkStatus, count_attempts_sql, is_snoozed_sql
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, Condition, WorkflowTool
@@ -242,23 +239,11 @@ async def load_job_states(
     rows = await query.fetch_records(conn, _JOBS, workspace_id=workspace_id, job_ids=job_ids)
     waiting = {row["kind"] for row in rows if row["item_status"] in _WAITING}
     kinds = await load_kinds(conn, workspace_id, waiting) if waiting else {}
-    warnings = await _load_warnings(conn, workspace_id, [row["item_id"] for row in rows if row["item_id"]])
-    return {row["id"]: _build_job(row, kinds, warnings.get(row["item_id"])) for row in rows}
+    waits = await explain_waits(conn, workspace_id, [row["item_id"] for row in rows if row["item_id"]])
+    return {row["id"]: _build_job(row, kinds, waits.get(row["item_id"], WaitExplanation())) for row in rows}
 
 
-async def _load_warnings(
-    conn: Connection, workspace_id: UUID, item_ids: list[UUID]
-) -> dict[UUID, str | None]:
-    if not item_ids:
-        return {}
-    item = work_items.c
-    statement = select(item.id, ITEM_WARNING).where(
-        item.workspace_id == workspace_id, query.any_of(item.id, item_ids)
-    )
-    return {row[0]: row[1] for row in await query.fetch_records(conn, statement)}
-
-
-def _build_job(row: Record, kinds: Mapping[str, AnyKind], warning: str | None) -> JobState:
+def _build_job(row: Record, kinds: Mapping[str, AnyKind], wait: WaitExplanation) -> JobState:
     status = JobStatus(row["status"])
     reason = REASON_DESCRIPTIONS.get(row["reason"], row["reason"]) if status in JOBS.terminal else None
     host = row["host"] and format_endpoint(row["host"], row["port"])
@@ -288,7 +273,8 @@ def _build_job(row: Record, kinds: Mapping[str, AnyKind], warning: str | None) -
         snoozes=row["snoozes"],
         is_snoozed=row["is_snoozed"],
         error=summarize_error(row["last_error"] or ""),
-        warning=warning,
+        warning=wait.warning,
+        wait_reason=wait.wait_reason,
         limits=_name_limits(kind) if kind else (),
         progress=row["progress"],
         started_at=row["claimed_at"],

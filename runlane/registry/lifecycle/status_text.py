@@ -91,6 +91,8 @@ class JobState:
     error: str = ""
     """One line: the latest error, or why it was skipped or cancelled."""
     warning: str | None = None
+    wait_reason: str | None = None
+    """Set if its task only waits for a free slot. Unlike a warning, it does not block the step."""
     limits: Sequence[str] = ()
     """The limits of a queued task, such as `concurrency=1`."""
     progress: object = None
@@ -528,11 +530,14 @@ def _describe_open_job(job: JobState) -> StatusLine:
     else:
         attempt = job.attempt if job.is_snoozed else job.attempt + 1
         text = f"Attempt {attempt} is queued" if attempt > 1 else "Queued"
-        if job.limits and not job.warning:
+        is_explained = job.warning or job.wait_reason
+        if job.limits and not is_explained:
             text += f" until a worker is free and the task's limits allow it: {'; '.join(job.limits)}"
-        elif not job.warning:
+        elif not is_explained:
             text += " until a worker is free"
         line = StatusLine(DisplayStatus.QUEUED, f"{text}.")
+        if job.wait_reason:
+            line = line.add(job.wait_reason)
     return line.add(_explain("Last error", job.error)) if job.error else line
 
 

@@ -70,6 +70,7 @@ ALLOWED: Final = {
 }
 ONLY_COLUMNS: Final = {
     ("job_histories", "UPDATE"): {"validation", "added_defaults"},
+    ("work_kinds", "UPDATE"): {"worker", "live_until", "workspace_ids", "full_slots"},
     ("members", "SELECT"): {"id", "workspace_id", "subject"},
     ("workspaces", "SELECT"): {"id", "name", "created_at", "deleted_at"},
     ("release_workers", "SELECT"): {"worker", "live_until", "answered_at", "refusal"},

@@ -5,10 +5,14 @@ from typing import Any
 from uuid import UUID
 
 import pytest
+from sqlalchemy import select
 
 from lanes.tasks.triggers import start_triggered
+from runlane.db import query
+from runlane.db.tables import work_items
 from runlane.registry.inspection.step_states import load_run_states
 from runlane.registry.lifecycle.pending_reason import format_time
+from runlane.work.queries import ITEM_WARNING
 from runlane.work.states import SKIPPED
 from runlane_sdk.models import Run
 from tests.support.console.client import signed_in, text_of
@@ -198,6 +202,27 @@ async def test_queued_step_names_its_limits_and_heads_its_run(flow: Flow) -> Non
     assert (await line(flow, "reserve")).endswith("limits allow it: concurrency=1; bank (rate=5/minute).")
     async with signed_in(flow.runs.api, flow.runs.caller.workspace_id) as console:
         assert "Queued" in text_of(await console.open(f"/runs/{flow.id}"), ".heading")
+
+
+@pytest.mark.parametrize(
+    ("claim_lane", "setting"), [("general", "RUNLANE_WORK_SLOTS"), ("async", "RUNLANE_WORK_ASYNC_SLOTS")]
+)
+async def test_step_that_waits_for_a_slot_names_the_setting_and_is_not_blocked(
+    flow: Flow, claim_lane: str, setting: str
+) -> None:
+    pool = flow.runs.api.pool
+    await flow.start(reserve=RESERVE)
+    await pool.execute("UPDATE work_kinds SET full_slots = $1", claim_lane)
+
+    assert (await line(flow, "reserve")).startswith("queued: Queued. Waiting for a free ")
+    assert f"raise {setting} " in (await read(flow)).status_text
+    async with pool.acquire() as conn:  # A step with a stored warning counts as needing repair.
+        assert await query.fetch_values(conn, select(ITEM_WARNING).select_from(work_items)) == [None]
+    async with signed_in(flow.runs.api, flow.runs.caller.workspace_id) as console:
+        assert setting in text_of(await console.open(f"/runs/{flow.id}"))
+
+    await flow.post("pause")
+    assert "slot" not in await line(flow, "reserve")
 
 
 async def test_more_runs_take_no_more_queries_and_stay_in_their_workspace(flow: Flow) -> None:
