@@ -16,14 +16,18 @@ AnyKind: TypeAlias = WorkKind[Payload] | KindSpec
 
 MAX_ATTEMPTS: Final = 3  # Source: work queue specification, "Retry with Exponential Backoff".
 ITEM_TIMEOUT: Final = timedelta(minutes=30)
+DEFAULT_SLOTS: Final = 8
+DEFAULT_ASYNC_SLOTS: Final = 100  # Temporal's default for activities too.
+ASYNC_LANE: Final = "async"
+"""The claim lane of the slots for attempts that share a process. Unlike the others, it is no queue."""
 
 
 def eligible_queues(claim_lane: str, served: Sequence[str]) -> list[str]:
     """Return those of a worker's queues that a claim lane serves.
 
-    `general` serves all of them, and `extraction` only the queue of that name.
+    `extraction` serves only the queue of that name, and the other lanes serve all.
     """
-    return [each for each in served if claim_lane in (ClaimLane.GENERAL, each)]
+    return [each for each in served if claim_lane in (ClaimLane.GENERAL, ASYNC_LANE, each)]
 
 
 def runs_at_most_once(kind: AnyKind) -> bool:

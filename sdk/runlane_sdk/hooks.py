@@ -44,13 +44,19 @@ def hook(name: HookName) -> Callable[[HookT], HookT]:
 def run_hooks(name: HookName, wait: Wait, *args: object) -> None:
     """Run hooks in order. Errors in those that follow the work are logged, and do not change its outcome."""
     for function in HOOKS[name]:
-        try:
+        with handle_hook_errors(name, function):
             if inspect.isawaitable(value := function(*args)):
                 wait(value)
-        except Exception:
-            if name in ("start", "before"):
-                raise
-            logging.getLogger(__name__).exception("The %s hook %r failed.", name, function)
+
+
+@contextmanager
+def handle_hook_errors(name: HookName, function: Callable[..., object]) -> Iterator[None]:
+    try:
+        yield
+    except Exception:
+        if name in ("start", "before"):
+            raise
+        logging.getLogger(__name__).exception("The %s hook %r failed.", name, function)
 
 
 @contextmanager

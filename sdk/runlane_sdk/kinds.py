@@ -150,6 +150,7 @@ def _require_extra_forbidden(payload: type[Payload]) -> type[Payload]:
 
 class _KindFields(_KindSettings):
     payload: Annotated[type[Payload], AfterValidator(_require_extra_forbidden)]
+    isolated: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -197,6 +198,8 @@ class WorkKind(Generic[PayloadT_co]):
     """Event types, patterns or filters. Each event is enqueued in the payload's only required field."""
     workspace: str | None = None
     """The name or id of the workspace for `cron` (default: the oldest) or `on` (default: all, or `*`)."""
+    isolated: bool = False
+    """Whether each attempt has a process to itself, which has imported the application anew."""
     function: str = ""
     """The function behind a `@task`; see `runlane_sdk._transport.identity.identify`."""
     result_type: str = ""

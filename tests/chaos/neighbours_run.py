@@ -14,7 +14,7 @@ import orjson
 import psutil
 
 from runlane.db.connection import open_connection
-from runlane.work.runner.executor import WorkerSlots
+from runlane.processes.queue_worker import choose_slots
 from runlane.workspaces.api_keys import NewKey, check_pepper, create_key
 from runlane.workspaces.service import create_workspace
 from tests.chaos import work_kinds
@@ -277,7 +277,7 @@ class _Scenario:
     async def _run_work_item(self, stalled: list[UUID]) -> None:
         """Check that no hostile item is claimed between the neighbour's request and its item's claim."""
         running = "SELECT count(*) >= $2 FROM work_items WHERE id = ANY($1) AND status = 'running'"
-        slots = WorkerSlots.with_reservation(self._installation.platform.settings.work_slots)
+        slots = choose_slots(self._installation.platform.settings)
         await until(
             lambda: self._pool.fetchval(running, stalled, slots.total - slots.extraction), poll_s=_POLL_S
         )

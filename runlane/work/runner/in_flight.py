@@ -27,7 +27,7 @@ from runlane.work.model import (
 )
 from runlane.work.registry import build_payload_validator, require_kind
 from runlane.work.retry_backoff import retry_delay
-from runlane.work.runner.process import HandlerProcess
+from runlane.work.runner.process import ChildProcess
 from runlane.work.states import INTERRUPTED, INTERRUPTED_ERROR, SKIPPED, SNOOZE_LIMIT
 from runlane_sdk._transport.protocol import (
     AttemptRequest,
@@ -57,7 +57,7 @@ class InFlightItem:
     leased_until: float = math.inf
     """By `time.monotonic`, the earliest time at which its lease can have expired."""
     claimed_at: float = field(default_factory=time.monotonic)
-    child: HandlerProcess | None = None  # The process that is running the item or will run it next.
+    child: ChildProcess | None = None  # The process that is running the item or will run it next.
     is_submitted: bool = False  # A process has received the item, so its handler may have been called.
     is_stopped: bool = False  # The item was cancelled, lost or timed out, and its handler was asked to stop.
     is_timed_out: bool = False

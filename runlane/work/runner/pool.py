@@ -7,21 +7,22 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
 
 import structlog
 
 from runlane.core.backoff import Backoff
 from runlane.core.errors import Unavailable
 from runlane.work.kinds import ProcessLimits
-from runlane.work.runner.process import HandlerProcess, Program
+from runlane.work.runner.process import ChildProcess, Launcher, Program
 
+ProcessT = TypeVar("ProcessT", bound=ChildProcess)
 log = structlog.get_logger(__name__)
 
 _RESTART_DELAYS: Final = (timedelta(milliseconds=100), timedelta(seconds=5))
 
 
-class ProcessPool:
+class ProcessPool(Generic[ProcessT]):
     """A pool of reusable processes that run work item handlers. The caller limits how many are in use.
 
     `is_available` is False while processes fail to start, and `start_error` then says why. `on_available` is
@@ -29,21 +30,27 @@ class ProcessPool:
     """
 
     def __init__(
-        self, program: Program, limits: ProcessLimits, on_available: Callable[[], None], lock_fd: int | None
+        self,
+        process_class: type[ProcessT],
+        program: Program,
+        limits: ProcessLimits,
+        launcher: Launcher,
+        on_available: Callable[[], None],
     ) -> None:
         self.is_available = True
         self.start_error = ""
         self._program = program
         self._limits = limits
         self._on_available = on_available
-        self._lock_fd = lock_fd
-        self._members: set[HandlerProcess] = set()
-        self._idle: dict[HandlerProcess, asyncio.TimerHandle] = {}
+        self._process_class = process_class
+        self._launcher = launcher
+        self._members: set[ProcessT] = set()
+        self._idle: dict[ProcessT, asyncio.TimerHandle] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._recovery: asyncio.Task[None] | None = None
         self._spare: asyncio.Task[None] | None = None
 
-    async def acquire(self) -> HandlerProcess | None:
+    async def acquire(self) -> ProcessT | None:
         """Take the most recently used idle handler process, or start one.
 
         Return None if none can be started.
@@ -63,9 +70,9 @@ class ProcessPool:
             self._recovery = self._spawn(self._recover())
         return started
 
-    def release(self, child: HandlerProcess) -> None:
+    def release(self, child: ProcessT) -> None:
         """Return a handler process to the pool, or kill it if it is unhealthy or has reached a limit."""
-        if child.is_alive and child.attempts < self._limits.recycle_items:
+        if child.is_reusable and child.attempts < self._limits.recycle_items:
             self._idle[child] = asyncio.get_running_loop().call_later(
                 self._limits.idle_s, self._retire, child
             )
@@ -98,11 +105,11 @@ class ProcessPool:
         if self._program.is_edited and (self._spare is None or self._spare.done()):
             self._spare = self._spawn(start_spare())
 
-    async def _start(self) -> HandlerProcess | None:
+    async def _start(self) -> ProcessT | None:
         if await self._is_edited():
             return None
         try:
-            child = await HandlerProcess.start(self._program, self._limits, self._lock_fd)
+            child = await self._process_class.start(self._program, self._limits, self._launcher)
         except Unavailable as error:
             log.warning("work_child_not_started", reason=error.detail)
             self.start_error = error.detail
@@ -133,11 +140,11 @@ class ProcessPool:
             self.is_available = True
             self._on_available()
 
-    def _retire(self, child: HandlerProcess) -> None:
+    def _retire(self, child: ProcessT) -> None:
         self._idle.pop(child, None)
         self._spawn(self._remove(child))
 
-    async def _remove(self, child: HandlerProcess) -> None:
+    async def _remove(self, child: ProcessT) -> None:
         await child.close()
         self._members.discard(child)
 

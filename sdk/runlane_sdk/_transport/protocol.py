@@ -13,8 +13,13 @@ it writes one byte, called a ticket, to a separate pipe for each request of a ba
 the handler process reports a result, it reads the ticket for the next request. If no ticket is left, it drops
 the rest of the batch. To recall requests, the worker reads their tickets itself. Only one process can read
 each byte, so a request is never both started and recalled.
+
+A *shared process* runs many attempts at once. The worker sends it one request at a time, with a `seat`: a
+number that no other running attempt of that process has. Every frame after `ReadyMessage` begins with
+`SEAT_PREFIX`. A shared process has no tickets, and shows what it is doing in an `ActivityBoard` instead.
 """
 
+import os
 import struct
 import traceback
 from datetime import datetime, timedelta
@@ -54,6 +59,8 @@ UNREADABLE: Final = "work.unreadable"  # The failure code for an item that other
 WRONG_ARGUMENTS: Final = "step.arguments"  # The failure code for arguments that the right code cannot read.
 LOG_PREFIX: Final = "\x1e"  # Marks a `LogRecord` among the lines of the child's output.
 LENGTH_PREFIX: Final = struct.Struct(">I")
+SEAT_PREFIX: Final = struct.Struct(">H?")  # The seat, and whether the rest is its output or a message.
+MAX_SEATS: Final = 10_000
 MAX_FRAME_BYTES: Final = (
     256 * 1024 * 1024
 )  # JSON text within a message is escaped again, which can double it.
@@ -156,6 +163,17 @@ class TaskTypes(Payload):
     """The input of a step's workflow. Unlike the definition's schema, it has the defaults of factories."""
 
 
+class ProcessTraits(Payload):
+    """What a worker must know to choose the processes for an application's functions."""
+
+    async_kinds: frozenset[str] = frozenset()
+    isolated_kinds: frozenset[str] = frozenset()
+    fork_obstacle: str = ""
+    """Why processes cannot be forked after the application's import. Empty if they can."""
+    random_states: tuple[str, ...] = ()
+    """Digests of the states in which the import left the random number generators."""
+
+
 class ReadyMessage(Payload):
     """A handler process's message that it has imported its handlers and can accept work.
 
@@ -167,6 +185,8 @@ class ReadyMessage(Payload):
     workflows: tuple[WorkflowSpec, ...] = ()
     types: dict[str, TaskTypes] = Field({}, exclude_if=lambda types: not types)
     """By kind. Sent only if the worker asks for them, which one of 0.3.0 does not."""
+    traits: ProcessTraits | None = Field(None, exclude_if=lambda traits: traits is None)
+    """Likewise."""
     statements: frozenset[str] = frozenset()
     has_stop_hooks: bool = False
     retried_timeouts: frozenset[str] = frozenset()
@@ -246,6 +266,10 @@ class FollowUpSpec(Payload):
     traceparent: Annotated[str, Field(pattern=TRACEPARENT)] | None = None
 
 
+MEMORY_GROWTH: Final = "memory growth"
+"""The only reason to replace a process that does not say that an attempt has left something behind."""
+
+
 class _ResultMessage(Payload):
     retire: Text = ""  # The reason why the process must be replaced, if any.
     seconds: Annotated[float, Field(ge=0, le=MAX_COUNT)] = 0.0  # The attempt's run time.
@@ -293,6 +317,59 @@ class FailureMessage(_ResultMessage):
     """Set if the exception is a `Snooze`."""
 
 
+class BlockedMessage(Payload):
+    """A shared process's report that an attempt has kept the event loop from running the others."""
+
+    type: Literal["blocked"] = "blocked"
+    seconds: Annotated[float, Field(ge=0, le=MAX_COUNT)]
+
+
+class UnshareableMessage(Payload):
+    """A shared process's report that it has refused a call which would have affected all its attempts."""
+
+    type: Literal["unshareable"] = "unshareable"
+    call: Text
+
+
+class ActivityBoard:
+    """A small file in which a shared process shows whose code it is running.
+
+    The worker can read it even while the process is blocked, and after it has crashed. It is an array of
+    floats: the fields below, and then two for each seat. Both sides use it through the descriptor `fd`.
+    """
+
+    HOLDER, HELD_SINCE, BUSY_S, IS_CLOSED, _FIRST_SEAT = range(5)
+    """`HOLDER` is the seat whose code is on the event loop, or `NO_SEAT`. `HELD_SINCE` is by
+    `time.monotonic`, and 0 while the loop is idle. `BUSY_S` is the total time that the loop has been held."""
+    NO_SEAT: Final = -1
+    _FIELD: Final = struct.Struct("d")
+    SIZE: Final = (_FIRST_SEAT + 2 * MAX_SEATS) * _FIELD.size
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+
+    @classmethod
+    def has_started(cls, seat: int) -> int:
+        """Return the field that says whether the hooks or the function of a seat may have been called.
+
+        The process sets it and then reads `IS_CLOSED`, and the worker does the opposite. So at least one of
+        them sees the other's write, and an attempt is never both started and recalled.
+        """
+        return cls._FIRST_SEAT + 2 * seat
+
+    @classmethod
+    def threads(cls, seat: int) -> int:
+        """Return the field with the number of other threads that are running a seat's code."""
+        return cls._FIRST_SEAT + 2 * seat + 1
+
+    def read(self, field: int) -> float:
+        data = os.pread(self._fd, self._FIELD.size, field * self._FIELD.size)
+        return float(self._FIELD.unpack(data.ljust(self._FIELD.size, b"\0"))[0])
+
+    def write(self, field: int, value: float) -> None:
+        os.pwrite(self._fd, self._FIELD.pack(value), field * self._FIELD.size)
+
+
 class LogRecord(Payload):
     """A message that a work item's handler logged with Python's `logging` module."""
 
@@ -302,7 +379,9 @@ class LogRecord(Payload):
 
 
 AttemptMessage = ProgressMessage | UsageMessage | ExtendMessage | CallMessage
-ChildMessage = ReadyMessage | AttemptMessage | SuccessMessage | FailureMessage
+ChildMessage = (
+    ReadyMessage | AttemptMessage | SuccessMessage | FailureMessage | BlockedMessage | UnshareableMessage
+)
 
 
 @cache

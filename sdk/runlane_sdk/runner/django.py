@@ -3,7 +3,8 @@
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -59,3 +60,19 @@ def add_hooks() -> None:
     hooks = [refresh, sync_to_async(refresh)]  # Async tasks query in a thread that has its own connections.
     HOOKS["before"][:0] = hooks
     HOOKS["after"] += hooks
+
+
+@asynccontextmanager
+async def use_own_connections() -> AsyncIterator[None]:
+    """Give an attempt in a shared process its own thread for queries, as Django does for an ASGI request."""
+    if not _is_set_up():
+        yield
+        return
+    from asgiref.sync import ThreadSensitiveContext, sync_to_async
+    from django import db
+
+    async with ThreadSensitiveContext():
+        try:
+            yield
+        finally:
+            await sync_to_async(db.connections.close_all)()  # No other thread can use them.

@@ -10,11 +10,18 @@ from runlane_sdk.handlers import CurrentItem
 from runlane_sdk.snoozes import find_snooze
 
 
+def is_used() -> bool:
+    return hasattr(sys.modules.get("sentry_sdk"), "isolation_scope")  # Added in version 2.
+
+
 @contextmanager
 def report_errors(item: CurrentItem[Any]) -> Iterator[None]:
-    """Give an attempt its own Sentry scope, and report its exception unless it asks to retry or skip."""
+    """Give an attempt its own Sentry scope, and report its exception unless it asks to retry or skip.
+
+    Call `flush` afterwards, because the process may be killed at any time once the attempt has ended.
+    """
     sentry: Any = sys.modules.get("sentry_sdk")
-    if not hasattr(sentry, "isolation_scope"):  # Added in version 2.
+    if not is_used():
         yield
         return
     with sentry.isolation_scope() as scope:
@@ -27,5 +34,9 @@ def report_errors(item: CurrentItem[Any]) -> Iterator[None]:
             if not (isinstance(error, TransientError) or is_skip(error) or find_snooze(error)):
                 sentry.capture_exception(error)
             raise
-        finally:
-            sentry.flush()  # The process may be killed at any time from now on.
+
+
+def flush() -> None:
+    """Block until the reports have been sent."""
+    if is_used():
+        sys.modules["sentry_sdk"].flush()

@@ -1,0 +1,241 @@
+"""Finds out which attempt of a shared process each thread, subprocess and line of output belongs to.
+
+Python passes context variables on to asyncio tasks, but not to threads or subprocesses, and has no hook for
+their start. So `install` wraps the few functions of the standard library that start them, as tracing
+libraries do. It also refuses the calls that would change the process under the other attempts.
+"""
+
+import asyncio
+import contextlib
+import inspect
+import os
+import resource
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial, wraps
+from multiprocessing.process import BaseProcess
+from typing import Any, Final, NoReturn, Protocol
+from weakref import WeakSet
+
+from runlane_sdk.runner.leftovers import serves_process
+
+_STANDARD_OUTPUTS: Final = {"stdout": 1, "stderr": 2}
+_DEFAULT_STACK_BYTES: Final = 8 * 1024 * 1024
+_MAX_READ_BYTES: Final = 64 * 1024
+_POPEN: Final = inspect.signature(subprocess.Popen)
+_SPAWN_EVENTS: Final = frozenset({"os.fork", "os.forkpty", "os.posix_spawn", "os.system"})
+_WATCHED_EVENTS: Final = _SPAWN_EVENTS | {"os.chdir", "os.putenv", "os.unsetenv"}
+
+
+class Belongings:
+    """What one attempt has started."""
+
+    def __init__(self) -> None:
+        self.tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self.threads: list[threading.Thread] = []
+        self.futures: WeakSet[Future[Any]] = WeakSet()
+        """Work in thread and process pools, which may belong to the whole process."""
+        self.subprocesses: list[subprocess.Popen[Any]] = []
+        self.has_spawned = False
+        """Whether it has started any process, including those that are not in `subprocesses`."""
+
+
+class Owner(Protocol):
+    """An attempt in a shared process."""
+
+    belongings: Belongings
+
+    @property
+    def is_running(self) -> bool: ...
+
+    def write_output(self, data: bytes) -> None: ...
+
+    def use_thread(self) -> AbstractContextManager[None]:
+        """Make the current thread work for this attempt."""
+
+    def refuse(self, call: str) -> NoReturn:
+        """Stop this attempt, so that it can be repeated in a process of its own."""
+
+
+OWNER: Final = ContextVar[Owner | None]("runlane_owner", default=None)
+
+
+def _find_owner() -> Owner | None:
+    owner = OWNER.get()
+    return owner if owner and owner.is_running else None
+
+
+@contextmanager
+def disown() -> Iterator[None]:
+    """Make what is started in this block belong to no attempt."""
+    token = OWNER.set(None)
+    try:
+        yield
+    finally:
+        OWNER.reset(token)
+
+
+def install() -> None:
+    """Start tracking. Call this once, after the application has been imported."""
+    _wrap(threading.Thread, "start", _start_thread)
+    _wrap(ThreadPoolExecutor, "submit", _submit)
+    _wrap(Future, "__init__", _create_future)
+    _wrap(subprocess.Popen, "__init__", _create_subprocess)
+    _wrap(BaseProcess, "start", _start_process)
+    # Log handlers keep references to these streams, so the objects must stay the same.
+    for stream in (sys.__stdout__, sys.__stderr__):
+        if stream:
+            _wrap(stream.buffer, "write", _write)
+    _wrap(signal, "alarm", partial(_refuse, "signal.alarm"))
+    _wrap(signal, "setitimer", partial(_refuse, "signal.setitimer"))
+    _wrap(contextlib.redirect_stdout, "__enter__", partial(_refuse, "contextlib.redirect_stdout"))
+    _wrap(contextlib.redirect_stderr, "__enter__", partial(_refuse, "contextlib.redirect_stderr"))
+    sys.addaudithook(_audit)
+
+
+def _wrap(holder: object, name: str, replacement: Callable[..., Any]) -> None:
+    """Call `replacement` instead of a function whenever an attempt calls it."""
+    original = getattr(holder, name)
+
+    @wraps(original)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if (owner := _find_owner()) is None:
+            return original(*args, **kwargs)
+        return replacement(owner, original, *args, **kwargs)
+
+    setattr(holder, name, call)
+
+
+def _start_thread(owner: Owner, start: Callable[..., None], thread: threading.Thread) -> None:
+    _allow_another_stack()
+    if not serves_process(thread):
+        thread.run = partial(_run_for, owner, thread.run)  # type: ignore[method-assign]
+        threads = owner.belongings.threads
+        threads[:] = [each for each in threads if each.ident is None or each.is_alive()]
+        threads.append(thread)
+    start(thread)
+
+
+def _submit(
+    owner: Owner,
+    submit: Callable[..., Future[Any]],
+    pool: ThreadPoolExecutor,
+    function: Callable[..., Any],
+    /,
+    *args: Any,
+    **kwargs: Any,
+) -> Future[Any]:
+    _allow_another_stack()
+    with disown():  # The pool's threads work for one attempt after another.
+        future = submit(pool, partial(_run_for, owner, partial(function, *args, **kwargs)))
+    owner.belongings.futures.add(future)
+    return future
+
+
+def _run_for(owner: Owner, function: Callable[[], Any]) -> Any:
+    with owner.use_thread():
+        return function()
+
+
+def _create_future(owner: Owner, create: Callable[..., None], future: Future[Any]) -> None:
+    create(future)
+    owner.belongings.futures.add(future)
+
+
+class _StackAllowance:
+    """Raises the memory limit for each thread. Linux counts all of a stack, though little of it is used."""
+
+    def __init__(self) -> None:
+        self._threads = threading.active_count()
+
+    def __call__(self) -> None:
+        if (new := threading.active_count() + 1 - self._threads) <= 0:
+            return
+        self._threads += new
+        soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
+        stack = threading.stack_size() or max(
+            resource.getrlimit(resource.RLIMIT_STACK)[0], _DEFAULT_STACK_BYTES
+        )
+        if soft != resource.RLIM_INFINITY:
+            with suppress(ValueError):  # The hard limit is lower.
+                resource.setrlimit(resource.RLIMIT_DATA, (soft + new * stack, hard))
+
+
+_allow_another_stack: Final = _StackAllowance()
+
+
+def _create_subprocess(
+    owner: Owner, create: Callable[..., None], process: subprocess.Popen[Any], *args: Any, **kwargs: Any
+) -> None:
+    """Start a subprocess, and send the output that it would have inherited to its attempt's log."""
+    owner.belongings.has_spawned = True
+    try:
+        call = _POPEN.bind(*args, **kwargs)
+    except TypeError:
+        return create(process, *args, **kwargs)
+    inherited = [
+        name
+        for name in _STANDARD_OUTPUTS
+        if call.arguments.get(name) in (None, sys.__stdout__, sys.__stderr__, *_STANDARD_OUTPUTS.values())
+    ]
+    with contextlib.ExitStack() as stack:
+        if inherited:
+            reader, writer = os.pipe()
+            stack.callback(os.close, writer)
+            # Not on the event loop, which the attempt may block until the subprocess has ended.
+            threading.Thread(target=_forward_output, args=(owner, reader), daemon=True).start()
+            call.arguments.update(dict.fromkeys(inherited, writer))
+        create(process, *call.args, **call.kwargs)
+    subprocesses = owner.belongings.subprocesses
+    subprocesses[:] = [*(each for each in subprocesses if each.returncode is None), process]
+    return None
+
+
+def _forward_output(owner: Owner, reader: int) -> None:
+    with open(reader, "rb", buffering=0) as pipe:
+        while data := pipe.read(_MAX_READ_BYTES):
+            owner.write_output(data)
+
+
+def _start_process(owner: Owner, start: Callable[..., None], process: BaseProcess) -> None:
+    owner.belongings.has_spawned = True
+    start(process)
+
+
+def _write(owner: Owner, _write: Callable[..., int], data: bytes) -> int:
+    data = bytes(data)
+    owner.write_output(data)
+    return len(data)
+
+
+def _refuse(call: str, owner: Owner, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    if not _is_importing():
+        owner.refuse(call)
+    return original(*args, **kwargs)
+
+
+def _audit(event: str, args: tuple[Any, ...]) -> None:
+    if event not in _WATCHED_EVENTS or (owner := _find_owner()) is None:
+        return
+    if event in _SPAWN_EVENTS:
+        owner.belongings.has_spawned = True
+    elif not _is_importing() and (event == "os.chdir" or _changes_environment(*args)):
+        owner.refuse(event if event == "os.chdir" else "os.environ")
+
+
+def _changes_environment(name: bytes, value: bytes | None = None) -> bool:
+    return os.environb.get(name) != value
+
+
+def _is_importing() -> bool:
+    """Return whether the caller is a module that is being imported, which would affect the process anyway."""
+    frame: Any = sys._getframe()
+    while frame and frame.f_globals.get("__name__") != "importlib._bootstrap":
+        frame = frame.f_back
+    return frame is not None
