@@ -27,7 +27,7 @@ from runlane.db.tables import (
     work_kinds,
 )
 from runlane.work.dead_letters import WorkDeadLetterSummary, list_item_dead_letters
-from runlane.work.kinds import BUILT_IN_KINDS
+from runlane.work.kinds import ASYNC_LANE, BUILT_IN_KINDS
 from runlane.work.limits import find_limited_items
 from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.registry import BUILT_IN, IS_LIVE, load_kinds
@@ -46,6 +46,7 @@ from runlane.work.states import (
 )
 from runlane.work.worker_scopes import serves_sql
 from runlane_sdk._values.codec import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES
+from runlane_sdk.kinds import ClaimLane
 
 MAX_LIST_LENGTH: Final = 1_000
 """Maximum length of each list in an item's details."""
@@ -338,8 +339,10 @@ _FULL_SLOTS: Final = case(
     ),
 )
 _SLOT_WAITS: Final = {
-    "general": "Waiting for a free slot. To run more at once, raise RUNLANE_WORK_SLOTS or add a worker.",
-    "async": (
+    ClaimLane.GENERAL: (
+        "Waiting for a free slot. To run more at once, raise RUNLANE_WORK_SLOTS or add a worker."
+    ),
+    ASYNC_LANE: (
         "Waiting for a free async slot. To run more at once, raise RUNLANE_WORK_ASYNC_SLOTS or add a worker."
     ),
 }

@@ -113,7 +113,7 @@ def test_workers_with_the_system_role_are_named_and_hold_up_its_rotation(site: I
 
 
 def test_old_image_gets_no_credential_and_its_workers_stay(site: Installation) -> None:
-    assert "Rebuild it" in site.fail("deploy/app.sh", "start", "shop:v1")
+    assert "Rebuild it" in site.fail("deploy/app.sh", "start", "shop:v1", "--all-workspaces")
 
     assert site.call_task("shop.release") == "v1"
 

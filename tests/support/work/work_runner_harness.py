@@ -24,7 +24,7 @@ from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecut
 from runlane.work.runner.process import Program
 from runlane.work.runner.programs import built_in_program
 from runlane_sdk._discovery import find_handlers
-from runlane_sdk.kinds import ClaimLane, KindSpec
+from runlane_sdk.kinds import KindSpec
 from tests.support.paths import ROOT
 from tests.support.tuned_cli import ENTRY_POINT
 from tests.support.waiting import until
@@ -151,24 +151,29 @@ class RunnerHarness:
 
     @asynccontextmanager
     async def executor(
-        self, total: int = 1, extraction: int = 0, worker: str = "w1", **changes: Any
+        self,
+        total: int = 1,
+        extraction: int = 0,
+        worker: str = "w1",
+        asynchronous: int | None = None,
+        **changes: Any,
     ) -> AsyncIterator[WorkExecutor]:
         specs = [kind if isinstance(kind, KindSpec) else kind.spec for kind in self.program.kinds]
         program = replace(
             self.program, kinds=tuple(spec.model_copy(update={"lease": self.lease}) for spec in specs)
         )
         changes.setdefault("waits_before_recovery", False)
-        config = ExecutorConfig(worker, [program], WorkerSlots(total, extraction), **changes)
+        config = ExecutorConfig(worker, [program], WorkerSlots(total, extraction, asynchronous), **changes)
         async with WorkExecutor.open(self.pool, config) as executor:
             yield executor
 
     @asynccontextmanager
-    async def claiming(self, total: int, extraction: int) -> AsyncIterator[None]:
-        """Run an executor with both claim lanes, as Runlane's own worker has them."""
-        async with self.executor(total, extraction) as executor:
-            loops = [asyncio.create_task(executor.claim_forever(claim_lane)) for claim_lane in ClaimLane]
+    async def claiming(self, total: int, extraction: int = 0, **changes: Any) -> AsyncIterator[WorkExecutor]:
+        """Run an executor with all its claim lanes, as a worker does."""
+        async with self.executor(total, extraction, **changes) as executor:
+            loops = [asyncio.create_task(executor.claim_forever(lane)) for lane in executor.claim_lanes]
             try:
-                yield
+                yield executor
             finally:
                 for loop in loops:
                     loop.cancel()

@@ -1,0 +1,395 @@
+"""Async functions share a process, and one that disturbs the others costs them no attempt."""
+
+import asyncio
+import os
+import signal
+import sys
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+from structlog.testing import capture_logs
+
+from runlane.db.connection import Pool, encode_json
+from runlane.work.kinds import ProcessLimits
+from runlane.work.runner import shared_process
+from runlane.work.runner.process import Program
+from runlane.work.runner.programs import load_application
+from tests.support.paths import ROOT
+from tests.support.waiting import is_process_alive, until
+from tests.support.work.work_runner_harness import RunnerHarness
+
+pytestmark = pytest.mark.integration
+
+SHORT_GRACE = timedelta(milliseconds=300)
+_PROGRAMS: list[Program] = []
+
+
+@dataclass(frozen=True)
+class App:
+    runner: RunnerHarness
+    logs: list[Any]
+
+    def worker(self, slots: int = 2, asynchronous: int | None = 100, **changes: Any) -> Any:
+        return self.runner.claiming(slots, asynchronous=asynchronous, **changes)
+
+    async def add(self, kind: str, **arguments: object) -> UUID:
+        payload = arguments if kind == "behave" else {"folder": str(self.runner.folder), **arguments}
+        return await self.runner.enqueue("", kind, payload=encode_json(payload))
+
+    async def start(self, kind: str, label: str = "wait", **arguments: object) -> UUID:
+        """Enqueue a call, and wait until it has logged `label`."""
+        count = len(self.pids(label))
+        item = await self.add(kind, **arguments)
+        await self.runner.wait_for_log(label, count + 1)
+        return item
+
+    async def disturb(self, how: str, kind: str = "disturb") -> UUID:
+        self.open("disturb")
+        return await self.start(kind, "disturb", how=how)
+
+    def open(self, gate: str = "gate") -> None:
+        (self.runner.folder / gate).touch()
+
+    def pids(self, label: str = "wait") -> list[int]:
+        return list(map(int, self.runner.log_entries(label)))
+
+    async def result(self, item: UUID) -> Any:
+        await self.runner.wait_for_status(item, "done")
+        return (await self.runner.details(item))["result"]
+
+    async def outcomes(self, item: UUID, status: str = "done") -> list[Any]:
+        await self.runner.wait_for_status(item, status)
+        return await self.runner.queue.outcomes(item)
+
+    async def log_of(self, item: UUID) -> str:
+        statement = (
+            "SELECT coalesce(string_agg(log, '' ORDER BY attempt), '') FROM work_attempts WHERE item_id = $1"
+        )
+        return str(await self.runner.pool.fetchval(statement, item))
+
+    @property
+    def isolated(self) -> dict[str, str]:
+        return {
+            each["kind"]: each["reason"] for each in self.logs if each["event"] == "work_function_isolated"
+        }
+
+
+@pytest.fixture
+async def app(pool: Pool, workspace_id: UUID, tmp_path: Path) -> Any:
+    if not _PROGRAMS:
+        modules = ["tests.support.work.shared_tasks"]
+        _PROGRAMS.append(await load_application(modules, ROOT, sys.executable, ProcessLimits()))
+    with capture_logs() as logs:
+        yield App(RunnerHarness(pool, workspace_id, _PROGRAMS[0], tmp_path), logs)
+
+
+@pytest.mark.core
+async def test_attempts_share_a_process_up_to_the_async_slots(app: App) -> None:
+    items = [await app.add("wait") for _ in range(21)]
+    async with app.worker(slots=1, asynchronous=20) as executor:
+        await app.runner.wait_for_log("wait", 20)
+        assert (await app.runner.queue.status(*items)).count("running") == 20
+        assert executor.find_full_slots()["wait"] == "async"
+        assert "wait_once" not in executor.find_full_slots()
+        await app.start("wait_sync", "wait_sync")  # Full async slots do not hold up sync work.
+        app.open()
+        assert len({await app.result(item) for item in items}) == 1
+
+
+async def test_full_sync_slots_do_not_hold_up_async_work(app: App) -> None:
+    async with app.worker(slots=1):
+        await app.start("wait_sync", "wait_sync")
+        await app.add("wait_sync")
+        await app.start("wait")
+
+
+async def test_one_number_of_slots_bounds_all_attempts(app: App) -> None:
+    items = [await app.add(kind) for kind in ("wait", "wait", "wait_sync", "wait", "wait_sync")]
+    async with app.worker(slots=3, asynchronous=None) as executor:
+        await app.runner.wait_for_log("wait", 2)
+        assert await app.runner.queue.status(*items) == ["running"] * 3 + ["runnable"] * 2
+        assert (len(set(app.pids())), executor.find_full_slots()["wait"]) == (1, "general")
+
+
+async def test_without_async_slots_no_attempts_share(app: App) -> None:
+    async with app.worker(asynchronous=0):
+        await app.start("wait")
+        await app.start("wait")
+    assert len(set(app.pids())) == 2
+
+
+async def test_pivots_and_tasks_that_ask_for_it_or_run_at_most_once_do_not_share(app: App) -> None:
+    kinds = ["wait", *["wait_once", "wait_isolated", "ship"] * 2]
+    async with app.worker(slots=6):
+        for kind in kinds:
+            await app.add(kind)
+        await app.runner.wait_for_log("wait", len(kinds))
+    assert (len(set(app.pids())), app.isolated) == (len(kinds), {})
+
+
+async def test_pivot_of_a_foreign_workflow_does_not_share(app: App) -> None:
+    async with app.worker():
+        await app.start("wait")
+        payload = encode_json({"folder": str(app.runner.folder)})
+        await app.runner.enqueue("", "wait", payload=payload, provenance={"is_pivot": True})
+        await app.runner.wait_for_log("wait", 2)
+    assert len(set(app.pids())) == 2
+
+
+async def test_each_attempt_has_its_own_log_and_context(app: App) -> None:
+    ways = ["print", "logging", "handler", "to_thread", "pool", "thread", "subprocess", "run"]
+    async with app.worker():
+        items = {name: await app.start("talk", name=name) for name in ("ada", "bob", "cy")}
+        app.open()
+        for name, item in items.items():
+            assert await app.result(item) == [str(item)] * 5
+            lines = [line.partition(": ")[2] for line in (await app.log_of(item)).splitlines()]
+            assert sorted(lines) == sorted(f"{name} {way}" for way in ways)
+    assert (len(set(app.pids())), app.isolated) == (1, {})
+
+
+async def test_threads_of_many_attempts_fit_the_pool_and_the_memory_limit(app: App) -> None:
+    async with app.worker(process_limits=ProcessLimits(memory_limit_mb=200)):
+        items = [await app.add("wait_in_thread") for _ in range(50)]
+        await app.runner.wait_for_log("wait", 50)
+        app.open()
+        assert [await app.outcomes(item) for item in items] == [["done"]] * 50
+
+
+async def test_cancellation_and_timeout_stop_only_their_attempts(app: App) -> None:
+    async with app.worker() as executor:
+        beside, cancelled, late = [await app.start(kind) for kind in ("wait", "wait", "wait_briefly")]
+        await app.runner.queue.cancel(cancelled)
+        assert (await app.runner.wait_for_status(late, "failed"))["reason"] == "timeout"
+        await until(lambda: executor.busy == 1)
+        app.open()
+        assert await app.outcomes(beside) == ["done"]
+    assert (len(app.pids("waited")), app.isolated) == (1, {})
+
+
+@pytest.mark.parametrize("how", ["exit", "exit_in_task"])
+async def test_exit_fails_only_its_attempt(app: App, how: str) -> None:
+    async with app.worker():
+        beside = await app.start("wait")
+        assert await app.outcomes(await app.disturb(how), "failed") == ["failed"]
+        app.open()
+        assert await app.outcomes(beside) == ["done"]
+
+
+@pytest.mark.parametrize("how", ["segfault", "segfault_in_thread", "crash_later"])
+async def test_crash_costs_a_neighbour_no_attempt_and_isolates_its_cause(app: App, how: str) -> None:
+    async with app.worker():
+        beside = await app.start("wait")
+        row = await app.runner.wait_for_status(await app.disturb(how), "failed")
+        app.open()
+        assert set((await app.outcomes(beside))[:-1]) == {"released"}
+        again = [await app.start("wait", gate="never") for _ in range(3)]
+
+    assert (row["failures"], row["reason"]) == (3, "budget")
+    assert app.isolated == {"disturb": "The function crashed its process."}
+    assert len(set(app.pids()[-len(again) :])) == 1, "the innocent function shares again"
+    neighbour = await app.runner.queue.row(beside)
+    assert (neighbour["failures"], neighbour["attempts_without_effect"]) == (0, 0)
+    assert "does not count as a failure" in await app.log_of(beside)
+
+
+async def test_kill_from_outside_isolates_nothing(app: App) -> None:
+    async with app.worker(slots=1):
+        items = [await app.start("wait") for _ in range(3)]
+        os.kill(app.pids()[0], signal.SIGSTOP)
+        os.kill(app.pids()[0], signal.SIGKILL)
+        await app.runner.wait_for_log("wait", 6)
+        app.open()
+        assert [await app.outcomes(item) for item in items] == [["released", "done"]] * 3
+    assert app.isolated == {}
+
+
+async def test_crash_of_a_lone_attempt_counts(app: App) -> None:
+    async with app.worker():
+        assert await app.outcomes(await app.disturb("segfault"), "failed") == ["retried", "retried", "failed"]
+
+
+async def test_blocking_function_is_isolated_but_not_interrupted(app: App) -> None:
+    async with app.worker():
+        beside = await app.start("wait")
+        blocker = await app.disturb("block")
+        behind = await app.add("wait", gate="disturb")
+        assert await app.outcomes(behind) == ["released", "done"]
+        assert (await app.runner.queue.row(behind))["attempts_without_effect"] == 1
+        assert app.isolated == {"disturb": "The function blocked the event loop."}
+        app.open("unblock")
+        app.open()
+        assert [await app.outcomes(item) for item in (blocker, beside)] == [["done"]] * 2
+        await until(lambda: not is_process_alive(app.pids()[0]))
+    assert "no longer shares a process" in await app.log_of(blocker)
+
+
+async def test_short_blocking_calls_add_up(app: App) -> None:
+    async with app.worker():
+        assert await app.outcomes(await app.disturb("block_briefly")) == ["done"]
+    assert list(app.isolated) == ["disturb"]
+
+
+async def test_failure_beside_a_blocking_function_counts_only_if_it_is_deliberate(app: App) -> None:
+    async with app.worker():
+        stalled = await app.start("give_up")
+        declined = await app.start("give_up", is_deliberate=True)
+        await app.result(await app.disturb("block_briefly"))
+        app.open("give_up")
+        assert await app.outcomes(stalled) == ["released", "done"]
+        assert await app.outcomes(declined, "failed") == ["failed"]
+
+
+async def test_timeout_behind_a_blocked_loop_does_not_count(app: App) -> None:
+    async with app.worker(stop_grace=SHORT_GRACE):
+        beside = await app.start("wait_briefly")
+        blocker = await app.disturb("block")
+        app.open()
+        assert await app.outcomes(beside) == ["released", "done"]
+        app.open("unblock")
+        assert await app.outcomes(blocker) == ["released", "done"]
+
+
+async def test_loop_that_stays_blocked_is_replaced(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shared_process, "MAX_STALL_S", 1)
+    async with app.worker():
+        beside = await app.start("wait")
+        await app.disturb("block")
+        app.open()
+        assert await app.outcomes(beside) == ["released", "done"]
+        await app.runner.wait_for_log("disturb", 2)
+
+
+@pytest.mark.parametrize("how", ["block", "ignore_stop", "thread", "subprocess"])
+async def test_attempt_that_does_not_stop_is_killed_before_it_fails(app: App, how: str) -> None:
+    async with app.worker(stop_grace=SHORT_GRACE):
+        beside = await app.start("wait")
+        assert await app.outcomes(await app.disturb(how, "disturb_briefly"), "failed") == ["failed"]
+        assert not is_process_alive(app.pids("disturb")[0])
+        if how == "subprocess":
+            assert not is_process_alive(int((app.runner.folder / "pid").read_text()))
+        app.open()
+        assert await app.outcomes(beside) == ["released", "done"]
+    assert list(app.isolated) == ["disturb_briefly"]
+
+
+async def test_stopped_attempt_is_reported_only_after_its_thread_has_ended(app: App) -> None:
+    async with app.worker() as executor:
+        beside = await app.start("wait")
+        late = await app.disturb("thread", "disturb_briefly")
+        await until(lambda: any(item.is_timed_out for item in executor._busy))
+        await asyncio.sleep(0.5)  # Nothing must happen.
+        assert await app.runner.queue.status(late) == ["running"]
+        app.open("late")
+        await app.runner.wait_for_status(late, "failed")
+        assert len(app.pids("effect")) == 1
+        app.open()
+        assert (await app.outcomes(beside), app.isolated) == (["done"], {})
+
+
+@pytest.mark.parametrize("how", ["leave_task", "leave_thread", "leave_call", "leave_orphan", "leave_process"])
+async def test_success_with_leftovers_retires_the_process_after_its_neighbours(app: App, how: str) -> None:
+    async with app.worker():
+        beside = await app.start("wait")
+        pid = await app.result(await app.disturb(how))
+        await app.start("wait")
+        assert (app.pids().count(pid), list(app.isolated)) == (1, ["disturb"])
+        app.open()
+        assert await app.outcomes(beside) == ["done"]
+        await until(lambda: not is_process_alive(pid))
+
+
+async def test_leftovers_of_an_exclusive_attempt_end_before_its_success_counts(app: App) -> None:
+    async with app.worker():
+        beside = await app.start("wait")
+        pid = await app.result(await app.disturb("leave_thread", "disturb_in_order"))
+        assert not is_process_alive(pid)
+        app.open()
+        assert await app.outcomes(beside) == ["released", "done"]
+
+
+@pytest.mark.parametrize("how", ["chdir", "environ", "alarm", "redirect"])
+async def test_call_that_would_change_the_process_moves_its_function(app: App, how: str) -> None:
+    async with app.worker():
+        beside = await app.start("wait")
+        item = await app.disturb(how)
+        assert await app.outcomes(item) == ["released", "done"]
+        assert await app.result(item) != app.pids()[0]
+        app.open()
+        assert await app.outcomes(beside) == ["done"]
+    assert "affects the whole process" in app.isolated["disturb"]
+
+
+async def test_memory_error_is_repeated_alone(app: App) -> None:
+    async with app.worker():
+        assert await app.outcomes(await app.disturb("allocate")) == ["released", "done"]
+    assert (len(set(app.pids("disturb"))), app.isolated) == (2, {})
+
+
+async def test_ordinary_code_is_not_isolated(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    module = "import os, time\nos.environ['LIBRARY'] = '1'\ntime.sleep(1.2)\n"
+    (app.runner.folder / "slow_module.py").write_text(module)
+    monkeypatch.setenv("PYTHONPATH", str(app.runner.folder))
+    async with app.worker():
+        await app.disturb("subprocess")
+        await until((app.runner.folder / "pid").exists)
+        ways = ("import", "same_environ", "finishing_task", "thread", "subprocess")
+        items = [await app.add("behave", how=how) for how in ways]
+        assert {await app.result(item) for item in items} == set(app.pids("disturb"))
+    assert app.isolated == {}
+
+
+@pytest.mark.parametrize("limits", [ProcessLimits(recycle_memory_mb=32), ProcessLimits(recycle_items=1)])
+async def test_worn_process_is_replaced_without_an_interruption(app: App, limits: ProcessLimits) -> None:
+    async with app.worker(process_limits=limits):
+        beside = await app.start("wait")
+        first, second = [await app.result(await app.disturb("leak")) for _ in range(2)]
+        app.open()
+        assert (await app.outcomes(beside), app.isolated) == (["done"], {})
+        assert first != second
+        await until(lambda: not is_process_alive(first))
+
+
+async def test_long_attempts_keep_only_so_many_worn_processes(
+    app: App, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared_process, "MAX_DRAINING", 1)
+    async with app.worker(process_limits=ProcessLimits(recycle_items=1)):
+        for _ in range(4):
+            await app.start("wait")
+            await app.result(await app.disturb("nothing"))
+    assert len(set(app.pids())) == 2
+
+
+async def test_busy_event_loop_gets_help_up_to_the_number_of_cores(
+    app: App, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared_process, "_count_cores", lambda: 2)
+    async with app.worker() as executor:
+        pool = executor._shared[app.runner.qualify("compute")]
+        for _ in range(3):
+            await app.start("compute", "compute")
+            await until(lambda: all(each.is_saturated for each in pool._attempts))
+    assert (len(set(app.pids("compute"))), app.isolated) == (2, {})
+
+
+async def test_drain_releases_shared_attempts_without_blaming_them(app: App) -> None:
+    async with app.worker() as executor:
+        items = [await app.start("wait") for _ in range(3)]
+        await executor.drain(timedelta(0))
+    assert ([await app.outcomes(item, "runnable") for item in items], app.isolated) == (
+        [["released"]] * 3,
+        {},
+    )
+
+
+async def test_older_sdk_gets_a_process_for_each_attempt(app: App) -> None:
+    app = replace(app, runner=replace(app.runner, program=replace(app.runner.program, traits=None)))
+    async with app.worker():
+        await app.start("wait")
+        await app.start("wait")
+    assert len(set(app.pids())) == 2
