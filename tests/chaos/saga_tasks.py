@@ -1,5 +1,9 @@
-"""The tasks of the chaos sagas. They call the payment server, and fail as their run's input says."""
+"""The tasks of the chaos sagas. They call the payment server, and fail as their run's input says.
 
+Some are async, so that their crashes and timeouts also hit the other attempts of a shared process.
+"""
+
+import asyncio
 import os
 import signal
 import time
@@ -44,8 +48,8 @@ def place() -> list[str]:
 
 
 @task(name="chaos.charge", max_attempts=20, backoff=_BACKOFF)
-def charge(line: str, order: str) -> str:
-    return _charge(line, order)
+async def charge(line: str, order: str) -> str:
+    return await asyncio.to_thread(_charge, line, order)
 
 
 @task(name="chaos.charge_once", max_attempts=1, timeout=timedelta(seconds=20))
@@ -54,13 +58,13 @@ def charge_once(line: str, order: str) -> str:
 
 
 @task(name="chaos.charge_quickly", max_attempts=20, backoff=_BACKOFF, timeout=timedelta(seconds=3))
-def charge_quickly(line: str, order: str) -> str:
-    return _charge(line, order)
+async def charge_quickly(line: str, order: str) -> str:
+    return await asyncio.to_thread(_charge, line, order)
 
 
 @task(name="chaos.ship", max_attempts=20, backoff=_BACKOFF)
-def ship(order: str) -> None:
-    _ship(order)
+async def ship(order: str) -> None:
+    await asyncio.to_thread(_ship, order)
 
 
 @task(name="chaos.ship_once", max_attempts=1)
@@ -82,9 +86,9 @@ def refund_if_charged(line: str, order: str, result: str | None) -> None:
 
 
 @task(name="chaos.refund", max_attempts=20, backoff=_BACKOFF)
-def refund(line: str, order: str) -> None:
+async def refund(line: str, order: str) -> None:
     """Refund without looking, as an undo may that lacks `handles_unknown`."""
-    _refund(line, order)
+    await asyncio.to_thread(_refund, line, order)
 
 
 def _list_faults() -> list[str]:

@@ -1,5 +1,9 @@
-"""The tasks of chaos runs. Each attempt returns a new token, and commits it with the results that it saw."""
+"""The tasks of chaos runs. Each attempt returns a new token, and commits it with the results that it saw.
 
+The fan-outs are async, and thus share a process.
+"""
+
+import asyncio
 import time
 from datetime import timedelta
 from typing import Final
@@ -20,8 +24,8 @@ SCHEMA: Final = """
 CREATE SCHEMA chaos;
 CREATE TABLE chaos.commits (run_id text, step_id text, host text, token text, seen jsonb,
                             at timestamptz DEFAULT clock_timestamp());
-GRANT USAGE ON SCHEMA chaos TO runlane_system;
-GRANT SELECT, INSERT ON chaos.commits TO runlane_system;
+GRANT USAGE ON SCHEMA chaos TO runlane_worker;
+GRANT SELECT, INSERT ON chaos.commits TO runlane_worker;
 """
 """The table has no key, so that it would show a second commit."""
 
@@ -50,8 +54,8 @@ def undo(result: str | None) -> str:
 
 
 @task(name="chaos.per_host", max_attempts=20, backoff=timedelta(seconds=1))
-def per_host(host: Host) -> str:
-    return _work(host.value)
+async def per_host(host: Host) -> str:
+    return await asyncio.to_thread(_work, host.value)
 
 
 @task(name="chaos.list_names", max_attempts=20, backoff=timedelta(seconds=1))
@@ -60,8 +64,8 @@ def list_names() -> tuple[str, ...]:
 
 
 @task(name="chaos.per_element", max_attempts=20, backoff=timedelta(seconds=1))
-def per_element(name: str) -> str:
-    return _work(name)
+async def per_element(name: str) -> str:
+    return await asyncio.to_thread(_work, name)
 
 
 def _work(host: str | None) -> str:

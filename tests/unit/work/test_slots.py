@@ -1,9 +1,13 @@
 """Division of a worker's slots between the extraction and general claim lanes."""
 
+from typing import Any
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from runlane.processes.queue_worker import choose_slots
+from runlane.settings import Settings
 from runlane.work.runner.executor import WorkerSlots
 
 TOTALS = st.integers(1, 40)
@@ -31,3 +35,17 @@ def test_general_work_never_uses_reserved_slots(total: int, data: st.DataObject)
 @pytest.mark.parametrize(("total", "extraction"), [(1, 0), (3, 2), (8, 3)])
 def test_reservation_leaves_a_slot_for_other_work(total: int, extraction: int) -> None:
     assert WorkerSlots.with_reservation(total) == WorkerSlots(total, extraction)
+
+
+@pytest.mark.parametrize(
+    ("chosen", "slots"),
+    [
+        ({}, WorkerSlots(8, 0, 100)),
+        ({"work_slots": 8}, WorkerSlots(8, 0, None)),
+        ({"work_async_slots": 1_000}, WorkerSlots(8, 0, 1_000)),
+        ({"work_slots": 2, "work_async_slots": 0}, WorkerSlots(2, 0, 0)),
+        ({"work_apps": ""}, WorkerSlots(8, 3)),
+    ],
+)
+def test_slots_follow_the_settings(chosen: dict[str, Any], slots: WorkerSlots) -> None:
+    assert choose_slots(Settings.model_construct(**({"work_apps": "shop"} | chosen))) == slots
