@@ -7,7 +7,7 @@ from typing import Final
 
 from benchmarks import publishing, scaling
 from benchmarks.estate import rendering as estate_rendering
-from benchmarks.peers import chain, rendering, runs
+from benchmarks.peers import chain, rendering, runs, steady, waiting_tables
 from benchmarks.publishing import README, Document, Section, describe_origin
 from benchmarks.report import Bound, bounds_table
 from benchmarks.scan import rendering as scan_rendering
@@ -47,6 +47,10 @@ def _lists(document: Document) -> str:
     return f"{bounds_table(bounds)}\n\n{describe_origin(document)}"
 
 
+def _workflows(document: Document) -> str:
+    return steady.headline(document, publishing.load("steady"))
+
+
 _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
     Section(README, "scan"): ("scan", scan_rendering.tables),
     Section(README, "estate"): ("estate", estate_rendering.tables),
@@ -54,9 +58,12 @@ _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
     Section(ROOT / "README.md", "peers"): ("peers", rendering.headline),
     Section(README, "peers"): ("peers", rendering.tables),
     Section(README, "chain"): ("chain", chain.section),
-    Section(ROOT / "README.md", "runs"): ("runs", runs.headline),
+    Section(ROOT / "README.md", "runs"): ("runs", _workflows),
     Section(README, "runs"): ("runs", runs.section),
     Section(SIZING_GUIDE, "runs"): ("runs", runs.projection),
+    Section(README, "steady"): ("steady", steady.section),
+    Section(README, "waiting"): ("waiting", waiting_tables.section),
+    Section(SIZING_GUIDE, "waiting"): ("waiting", waiting_tables.worker_memory),
     Section(README, "idle"): ("bench", _idle),
     Section(README, "growth"): ("bench", _growth),
     Section(README, "lists"): ("bench", _lists),

@@ -6,22 +6,17 @@ count in full even if another installation maps them too.
 
 import asyncio
 import os
-import re
 import tempfile
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-import psutil
-
 from benchmarks.installation import describe_servers
+from benchmarks.memory import read_tree
 from runlane.core.processes import python_argv
 
 SETTLE_S: Final = 10.0
-MEBIBYTE: Final = 1024 * 1024
-
-_NOT_FILE_BACKED: Final = re.compile(r"^Pss_(?:Anon|Shmem):\s+(\d+) kB$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +57,7 @@ async def _measure_start(state_dir: str) -> IdleStack:
         await supervisor.stderr.readuntil(b"scan: ready")
         startup_s = time.monotonic() - began
         await asyncio.sleep(SETTLE_S)
-        memory = await asyncio.to_thread(_memory_mib, psutil.Process(supervisor.pid))
+        memory = await asyncio.to_thread(read_tree, supervisor.pid)
         return IdleStack(startup_s, *memory, describe_servers(Path(state_dir)))
     except asyncio.IncompleteReadError as error:
         raise RuntimeError(f"`runlane up` failed:\n{error.partial.decode()}") from error
@@ -70,21 +65,3 @@ async def _measure_start(state_dir: str) -> IdleStack:
         if supervisor.returncode is None:
             supervisor.terminate()
         await supervisor.communicate()
-
-
-def _memory_mib(root: psutil.Process) -> tuple[float, float]:
-    """Return the PSS and RSS of a process and its descendants."""
-    pss = rss = 0
-    files: dict[str, int] = {}
-    for process in (root, *root.children(recursive=True)):
-        try:
-            mappings = process.memory_maps(grouped=True)
-            rollup = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
-        except (psutil.NoSuchProcess, ProcessLookupError, FileNotFoundError):
-            continue
-        pss += 1024 * sum(map(int, _NOT_FILE_BACKED.findall(rollup)))
-        for mapping in mappings:
-            rss += mapping.rss
-            if mapping.path.startswith("/") and not mapping.path.startswith(("/dev/", "/SYSV")):
-                files[mapping.path] = max(files.get(mapping.path, 0), mapping.rss - mapping.anonymous)
-    return (pss + sum(files.values())) / MEBIBYTE, rss / MEBIBYTE

@@ -25,12 +25,15 @@ async def wait_until(condition: Callable[[], Awaitable[object]], began: float | 
             await asyncio.sleep(max(MIN_POLL_S, RESOLUTION * (time.perf_counter() - began)))
 
 
-async def repeat(action: Callable[[], Awaitable[object]], count: int, at_once: int) -> None:
-    """Call an action `count` times, with `at_once` calls under way."""
+async def repeat(
+    action: Callable[[], Awaitable[object]], count: int, at_once: int, ramp_up_s: float = 0
+) -> None:
+    """Call an action `count` times, with `at_once` calls under way. Spread the first over `ramp_up_s`."""
     turns = iter(range(count))
 
-    async def take_turns() -> None:
+    async def take_turns(delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
         for _ in turns:
             await action()
 
-    await asyncio.gather(*(take_turns() for _ in range(at_once)))
+    await asyncio.gather(*(take_turns(ramp_up_s * n / at_once) for n in range(min(count, at_once))))

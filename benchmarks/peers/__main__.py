@@ -16,7 +16,7 @@ from temporalio.client import Client
 from benchmarks import docs, latency, publishing, registry, work_kinds
 from benchmarks.cost import Cost
 from benchmarks.installation import announce, describe_servers, open_installation
-from benchmarks.peers import chain, runs
+from benchmarks.peers import chain, runs, steady, waiting, waiting_app, waiting_tables
 from benchmarks.peers import work_kinds as recovery_kinds
 from benchmarks.peers.contenders import Contender, Peer, Registry, WorkQueue, open_peer
 from benchmarks.peers.model import HELD_JOBS, RECOVERY_LIMIT_S, Comparison, System, Workload
@@ -45,7 +45,14 @@ The registry and pgqueuer have several, because they differ by less than a share
 WARM_UP: Final = 0.1
 """The size of the unmeasured load that begins the turn of each system, relative to a measured one."""
 LATENCY_JOBS: Final = 50
-PARTS: Final = ("throughput", "latency", "chain", "runs", "recovery")
+PARTS: Final = ("throughput", "latency", "chain", "runs", "steady", "waiting", "recovery")
+RECORDED_PARTS: Final = {
+    "chain": ("chains",),
+    "runs": ("runs", "local_runs"),
+    "steady": ("steady",),
+    "waiting": ("waiting",),
+}
+"""The fields of `Comparison` that each part records in a file of its own, so that it can be run alone."""
 
 Contenders = Mapping[System, Contender]
 
@@ -53,8 +60,8 @@ Contenders = Mapping[System, Contender]
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="bench-peers",
-        description="Compare Runlane with other queues. A run without options, or with just `--only chain` "
-        "or `--only runs`, also updates the docs.",
+        description="Compare Runlane with other queues. A run without options updates the docs. With just "
+        "`--only`, the parts chain, runs, steady and waiting update theirs.",
     )
     systems, workloads = list(map(str, JOBS)), list(map(str, Workload))
     parser.add_argument(
@@ -62,7 +69,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--systems", nargs="+", choices=systems, default=systems)
     parser.add_argument("--workloads", nargs="+", choices=workloads, default=workloads, help="of the peers")
-    parser.add_argument("--rounds", type=int, choices=range(1, 10), default=3, metavar="N")
+    parser.add_argument(
+        "--rounds", type=int, choices=range(1, 10), default=3, metavar="N", help="steady and waiting have one"
+    )
     parser.add_argument("--scale", type=_scale, default=1.0, help="multiplies the numbers of jobs")
     parser.add_argument("--smoke", action="store_true", help="one round at a tenth of the size")
     return parser
@@ -77,7 +86,7 @@ def _scale(text: str) -> float:
 async def _open_contenders(
     options: argparse.Namespace, resources: AsyncExitStack, results: Comparison
 ) -> Contenders:
-    apps = f"{work_kinds.__name__},{recovery_kinds.__name__}"
+    apps = f"{work_kinds.__name__},{recovery_kinds.__name__},{waiting_app.__name__}"
     platform = await resources.enter_async_context(
         open_installation({"RUNLANE_WORK_APPS": apps, "RUNLANE_WORK_APP_DIR": str(ROOT)})
     )
@@ -88,7 +97,7 @@ async def _open_contenders(
     contenders: dict[System, Contender] = {}
     for system in map(System, options.systems):
         if system is System.REGISTRY:
-            count = 1 if set(options.only) <= {"chain", "runs"} else _jobs(system, options.scale)
+            count = 1 if set(options.only) <= RECORDED_PARTS.keys() else _jobs(system, options.scale)
             targets = await registry.make_targets(pool, platform.workspace_id, count)
             client = await Client.connect(platform.settings.temporal_address)
             contenders[system] = Registry(platform, pool, http, client, targets)
@@ -152,8 +161,6 @@ async def _measure_runs(contenders: Contenders, options: argparse.Namespace, res
                 cost = await contender.run_many(count)
                 if isinstance(contender, Peer) and system is System.TEMPORAL:
                     results.local_runs.append(await contender.run_many(count, "local_runs"))
-                if system is not System.DBOS:
-                    results.slow_runs.setdefault(system, []).append(await contender.run_slow(runs.SLOW_RUNS))
             results.runs.setdefault(system, []).append(cost)
             announce(f"Round {number} of {options.rounds}, runs of {runs.LABELS[system]}: {cost.line()}")
     print(runs.table(asdict(results)))
@@ -214,10 +221,16 @@ async def _compare(options: argparse.Namespace, results: Comparison) -> None:
             await _measure_throughput(contenders, options, results)
         if "latency" in options.only:
             await _measure_latency(contenders, options, results)
-        if "chain" in options.only or "runs" in options.only:
+        if "chain" in options.only:
             await _measure_chains(contenders, options, results)
         if "runs" in options.only:
             await _measure_runs(contenders, options, results)
+        if "steady" in options.only:
+            await steady.measure(contenders, options.scale, results.steady)
+            print(steady.table(asdict(results)))
+        if "waiting" in options.only:
+            await waiting.measure(contenders, options.scale, results.waiting)
+            print(waiting_tables.tables(asdict(results)))
         if "recovery" in options.only:
             await _measure_recovery(contenders, results)
         announce("Stopping")
@@ -227,8 +240,9 @@ def main() -> None:
     parser = _parser()
     options = parser.parse_args()
     has_defaults = options == parser.parse_args([])
-    has_runs = has_defaults or options == parser.parse_args(["--only", "runs"])
-    has_chains = has_runs or options == parser.parse_args(["--only", "chain"])
+    has_default_sizes = has_defaults or options == parser.parse_args(["--only", *options.only])
+    if "runs" in options.only:
+        options.only = [*options.only, "chain"]
     if options.smoke:
         options.rounds, options.scale = 1, 0.1
     results, is_complete = Comparison(_versions()), False
@@ -237,15 +251,10 @@ def main() -> None:
         is_complete = has_defaults
     finally:  # An interrupted comparison keeps the results that it has.
         publishing.save("peers", asdict(results), is_complete=is_complete)
-    if has_chains:
-        chains = {name: asdict(results)[name] for name in ("versions", "servers", "chains")}
-        publishing.save("chain", chains, is_complete=True)
-    if has_runs:
-        measured = {
-            name: asdict(results)[name] for name in ("versions", "servers", "runs", "local_runs", "slow_runs")
-        }
-        publishing.save("runs", measured, is_complete=True)
-    if has_chains:
+    if has_default_sizes:
+        for part in filter(options.only.__contains__, RECORDED_PARTS):
+            fields = ("versions", "servers", *RECORDED_PARTS[part])
+            publishing.save(part, {name: asdict(results)[name] for name in fields}, is_complete=True)
         docs.regenerate()
 
 

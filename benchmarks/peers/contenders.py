@@ -3,7 +3,7 @@
 import asyncio
 import os
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -31,7 +31,8 @@ from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
 from runlane.work.states import runnable_sql, running_sql
 from tests.support.paths import ROOT
 
-PEER_PYTHON: Final = ROOT / ".tools" / "peers" / "bin" / "python"
+PEER_ENVIRONMENT: Final = ROOT / ".tools" / "peers"
+PEER_PYTHON: Final = PEER_ENVIRONMENT / "bin" / "python"
 BATCH: Final = 100
 SPACING_S: Final = 0.053
 """The pause between the single jobs of the latency test. It is no multiple of a peer's polling interval."""
@@ -77,6 +78,10 @@ class _Runlane:
     def running(self, workers: int) -> AbstractAsyncContextManager[None]:
         return nullcontext()
 
+    async def enqueue(self, items: list[dict[str, object]]) -> list[UUID]:
+        response = await self.http.post("/v1/work-items", json={"items": items}, timeout=60)
+        return [UUID(item["id"]) for item in response.raise_for_status().json()["items"]]
+
     async def _vacuum(self) -> None:
         await vacuum(self.platform.settings.database_url)
 
@@ -103,19 +108,14 @@ class Registry(_Runlane):
     async def run_many(self, count: int) -> Cost:
         return await self._run_workflows(count, application.RUN_STEPS, application.RUNS_AT_ONCE)
 
-    async def run_slow(self, count: int) -> Cost:
-        at_once = application.SLOW_RUNS_AT_ONCE
-        return await self._run_workflows(count, application.RUN_STEPS, at_once, application.SLOW_STEP_S)
-
-    async def _run_workflows(self, count: int, length: int, at_once: int, step_s: float = 0) -> Cost:
-        sleep = {"run": "task:bench.sleep", "config": {"seconds": step_s}}
-        step = sleep if step_s else {"run": "task:bench.step"}
+    async def _run_workflows(self, count: int, length: int, at_once: int) -> Cost:
+        step = {"run": "task:bench.step"}
         steps = {f"s{n}": {**step, "needs": [f"s{n - 1}"] if n else []} for n in range(length)}
 
         async def execute() -> None:
             body = {"definition": {"name": "chain", "jobs": steps}}
             response = await self.http.post("/v1/runs", json=body, timeout=60)
-            await wait_until(partial(self._wait_for_run, response.raise_for_status().json()["run_id"]))
+            await self.wait_for_run(UUID(response.raise_for_status().json()["run_id"]))
 
         async def load() -> None:
             await repeat(execute, count, at_once)
@@ -125,10 +125,13 @@ class Registry(_Runlane):
         await wait_until_drained(self.pool)
         return await measure_cost(self.pool, lambda: cpu.spent(self.platform.stack), count, load)
 
-    async def _wait_for_run(self, run_id: str) -> bool:
+    async def wait_for_run(self, run_id: UUID) -> None:
+        await wait_until(partial(self._wait_for_workflow, run_id))
+
+    async def _wait_for_workflow(self, run_id: UUID) -> bool:
         """Wait for a run's workflow, which must complete. Return False at once if it has not started."""
         try:
-            await self.client.get_workflow_handle(names.run_workflow_id(UUID(run_id))).result()
+            await self.client.get_workflow_handle(names.run_workflow_id(run_id)).result()
         except RPCError as error:
             if error.status is not RPCStatusCode.NOT_FOUND:
                 raise
@@ -164,7 +167,7 @@ class WorkQueue(_Runlane):
         async def load() -> None:
             began = time.perf_counter()
             while count := min(MAX_ITEMS_PER_REQUEST, jobs - len(ids)):
-                ids.extend(await self._enqueue([{"kind": NOOP.name}] * count))
+                ids.extend(await self.enqueue([{"kind": NOOP.name}] * count))
             await wait_until(self._is_idle, began)
             await wait_until_drained(self.pool, began)
 
@@ -182,13 +185,13 @@ class WorkQueue(_Runlane):
         ids: list[UUID] = []
         for _ in range(jobs):
             await asyncio.sleep(SPACING_S)
-            ids += await self._enqueue([{"kind": NOOP.name, "payload": {"requested_at": time.time()}}])
+            ids += await self.enqueue([{"kind": NOOP.name, "payload": {"requested_at": time.time()}}])
         await wait_until(self._is_idle)
         rows = await self.pool.fetch("SELECT usage FROM work_item_details WHERE item_id = ANY($1)", ids)
         return [row[0]["waited_ms"] for row in rows]
 
     async def hold_jobs(self) -> None:
-        await self._enqueue([{"kind": HOLD.name}] * HELD_JOBS)
+        await self.enqueue([{"kind": HOLD.name}] * HELD_JOBS)
 
     async def start_times(self) -> list[float]:
         rows = await self.pool.fetch(
@@ -201,10 +204,6 @@ class WorkQueue(_Runlane):
 
     async def replace_worker(self) -> None:
         await self._replace("work")
-
-    async def _enqueue(self, items: list[dict[str, object]]) -> list[UUID]:
-        response = await self.http.post("/v1/work-items", json={"items": items}, timeout=60)
-        return [UUID(item["id"]) for item in response.raise_for_status().json()["items"]]
 
     async def _is_idle(self) -> bool:
         return not await self.pool.fetchval(_WORK_IS_BUSY)
@@ -219,9 +218,12 @@ class Peer:
         self._pool = pool
         self._url = url
         self._processes: dict[str, asyncio.subprocess.Process] = {}
+        self._variables: Mapping[str, str] = {}
 
     @asynccontextmanager
-    async def running(self, workers: int) -> AsyncIterator[None]:
+    async def running(self, workers: int, variables: Mapping[str, str] | None = None) -> AsyncIterator[None]:
+        """`variables` are added to the environment of the peer's processes."""
+        self._variables = variables or {}
         try:
             await self._start("producer", f"with_{self._system}", "producer")
             await asyncio.gather(*map(self._start_worker, range(workers)))
@@ -270,8 +272,18 @@ class Peer:
         load = partial(self._request, action, count, count + 1)
         return await measure_cost(self._pool, self._cpu, count, load)
 
-    async def run_slow(self, count: int) -> Cost:
-        return await self.run_many(count, "slow_runs")
+    async def measure(self, jobs: int, load: Callable[[], Awaitable[object]]) -> Cost:
+        return await measure_cost(self._pool, self._cpu, jobs, load)
+
+    async def run_tasks(self, action: str, count: int) -> None:
+        await self._request(action, 0, count)
+
+    async def run_load(self, name: str, runs: int) -> None:
+        """Run one of `steady_loads.LOADS`."""
+        await self._request(name, runs, runs + 1)
+
+    def get_pid(self, process: str) -> int:
+        return self._processes[process].pid
 
     async def latencies_ms(self, jobs: int) -> list[float]:
         await self._pool.execute("TRUNCATE starts")
@@ -307,6 +319,7 @@ class Peer:
             application.DATABASE_VARIABLE: self._url,
             application.REDIS_VARIABLE: _with_path(self._stack.urls.redis, _PEER_REDIS_DB),
             application.TEMPORAL_VARIABLE: self._stack.urls.temporal_address,
+            **self._variables,
         }
         self._processes[name] = await asyncio.create_subprocess_exec(
             *(str(PEER_PYTHON), "-m", f"benchmarks.peers.queues.{module}", *arguments),

@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, Self
 
+from pydantic import TypeAdapter
+
 from benchmarks.cost import Cost
 from benchmarks.publishing import Document
 
@@ -50,6 +52,62 @@ RECOVERY_LIMIT_S: Final = 40
 
 
 @dataclass(slots=True)
+class SteadyResults:
+    idle: dict[System, Cost] = field(default_factory=dict)
+    loads: dict[str, dict[System, Cost]] = field(default_factory=dict)
+    """By the load's name. A cost's `jobs` are runs, and it includes the idle cost."""
+
+
+@dataclass(frozen=True, slots=True)
+class Occupancy:
+    """How many of its waiting tasks a worker had in progress at once, and its PSS with all descendants."""
+
+    tasks: int
+    at_once: int
+    peak_mib: float
+
+    def line(self) -> str:
+        return f"{self.at_once:,} of {self.tasks:,} at once, in {self.peak_mib:,.0f} MiB"
+
+
+@dataclass(frozen=True, slots=True)
+class WaitingTasks:
+    occupancy: Occupancy
+    cost: Cost
+    worker_cpu_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class ShortRun:
+    """The median duration of a run of empty steps, on an idle worker and beside slow steps."""
+
+    slow_steps: int
+    idle_s: float
+    beside_s: float
+
+    def line(self) -> str:
+        return (
+            f"{1000 * self.idle_s:.0f} ms on an idle worker, "
+            f"and {1000 * self.beside_s:.0f} ms beside {self.slow_steps} slow steps"
+        )
+
+
+@dataclass(slots=True)
+class WaitingResults:
+    """The peers have only `tasks`."""
+
+    tasks: dict[System, WaitingTasks] = field(default_factory=dict)
+    short_run: ShortRun | None = None
+    runs: Occupancy | None = None
+    forked: Occupancy | None = None
+    isolated: Occupancy | None = None
+
+    @classmethod
+    def from_document(cls, document: Document) -> Self:
+        return TypeAdapter(cls).validate_python(document)
+
+
+@dataclass(slots=True)
 class Comparison:
     """All results. Parts that were not run are empty."""
 
@@ -66,7 +124,8 @@ class Comparison:
     """Likewise."""
     local_runs: list[Cost] = field(default_factory=list)
     """Those of Temporal alone, with local activities."""
-    slow_runs: dict[System, list[Cost]] = field(default_factory=dict)
+    steady: SteadyResults = field(default_factory=SteadyResults)
+    waiting: WaitingResults = field(default_factory=WaitingResults)
 
     @classmethod
     def from_document(cls, document: Document) -> Self:

@@ -1,19 +1,19 @@
 """Runs a second, and the CPU of one run, with many short workflows under way. A cost's `jobs` are runs."""
 
 import math
+from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Final
 
 from benchmarks.cost import Cost
 from benchmarks.peers.model import System
-from benchmarks.peers.queues.application import RUN_STEPS, RUNS_AT_ONCE, SLOW_STEP_S
+from benchmarks.peers.queues.application import RUN_STEPS, RUNS_AT_ONCE
 from benchmarks.publishing import Document, describe_origin, markdown_table
 
 LABELS: Final = {System.REGISTRY: "Runlane", System.TEMPORAL: "Temporal alone", System.DBOS: "DBOS"}
 RUNS: Final = {System.REGISTRY: 150, System.TEMPORAL: 150, System.DBOS: 300}
 """The runs of one turn."""
 WARM_UP_RUNS: Final = 16
-SLOW_RUNS: Final = 5
 LOCAL_LABEL: Final = "Temporal, local activities"
 MAX_CPU_RATIO: Final = 1.7
 MIN_RATE_RATIO: Final = 0.6
@@ -24,11 +24,12 @@ FACTORS: Final = (10, 100)
 _SERVERS: Final = {"postgres": "PostgreSQL", "temporal": "Temporal"}
 _PROCESSES: Final = {"core": "Core worker", "lanes": "Lanes process", "work": "Queue worker", "api": "API"}
 
+Row = tuple[str, Mapping[str, str]]
+"""The name of a table's row, and its cells by the label of their column."""
 
-def _read_rounds(document: Document, part: str = "runs") -> dict[System, list[Cost]]:
-    return {
-        System(name): [Cost(**cost) for cost in rounds] for name, rounds in document.get(part, {}).items()
-    }
+
+def _read_rounds(document: Document) -> dict[System, list[Cost]]:
+    return {System(name): [Cost(**cost) for cost in rounds] for name, rounds in document["runs"].items()}
 
 
 def _get_rate(costs: list[Cost]) -> float:
@@ -39,7 +40,7 @@ def _get_cpu_ms(costs: list[Cost]) -> float:
     return median(cost.cpu_ms_per_job for cost in costs)
 
 
-def _compare(document: Document, title: str) -> str:
+def _compare(document: Document, title: str, more_rows: Sequence[Row] = ()) -> str:
     columns = {}
     for system, costs in _read_rounds(document).items():
         columns[LABELS[system]] = costs
@@ -49,22 +50,19 @@ def _compare(document: Document, title: str) -> str:
         ["Runs per second", *(f"{_get_rate(costs):.1f}" for costs in columns.values())],
         ["CPU per run", *(f"{_get_cpu_ms(costs):.0f} ms" for costs in columns.values())],
     ]
-    if slow := {LABELS[system]: costs for system, costs in _read_rounds(document, "slow_runs").items()}:
-        cells = (
-            f"{_get_cpu_ms(slow[label]):.0f} ms" if label in slow else "Not measured" for label in columns
-        )
-        rows.append([f"CPU per run if each step takes {SLOW_STEP_S} s", *cells])
+    for name, cells in more_rows:
+        rows.append([name, *(cells.get(label, "Not measured") for label in columns)])
     return markdown_table([title, *columns], rows)
 
 
-def headline(document: Document) -> str:
+def headline(document: Document, more_rows: Sequence[Row] = (), note: str = "") -> str:
     introduction = (
         f"**Workflows** of {RUN_STEPS} empty steps, {RUNS_AT_ONCE} at a time. Runlane also records each "
         "step as a job and a work item, with their events. "
         "[Sizing](docs/operations/sizing.md#runs-of-workflows) says how to get more."
     )
     origin = "{cores} cores, `{commit}`".format(**document["origin"])
-    return f"{introduction}\n\n{_compare(document, origin)}"
+    return f"{introduction}{note}\n\n{_compare(document, origin, more_rows)}"
 
 
 def table(document: Document) -> str:

@@ -16,8 +16,3 @@ async def hold(_context: HandlerContext[Payload]) -> None:
 @task(name="bench.step")
 async def step() -> None:
     pass
-
-
-@task(name="bench.sleep")
-async def sleep(seconds: float) -> None:
-    await asyncio.sleep(seconds)

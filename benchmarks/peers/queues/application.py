@@ -20,6 +20,8 @@ from benchmarks.waiting import wait_until
 DATABASE_VARIABLE: Final = "PEER_DATABASE_URL"
 REDIS_VARIABLE: Final = "PEER_REDIS_URL"
 TEMPORAL_VARIABLE: Final = "PEER_TEMPORAL_ADDRESS"
+SLOTS_VARIABLE: Final = "PEER_SLOTS"
+"""How many waiting tasks a worker may have in progress. Only the parts that need many set it."""
 
 EVENTS_PER_JOB: Final = 4
 """A job of the Runlane registry records five."""
@@ -28,9 +30,6 @@ HOLD_S: Final = 600
 CHAIN_STEPS: Final = 20
 RUN_STEPS: Final = 3
 RUNS_AT_ONCE: Final = 16
-SLOW_STEP_S: Final = 3
-SLOW_RUNS_AT_ONCE: Final = 5
-"""The slots that a default queue worker has for tasks."""
 
 SCHEMA: Final = """
 CREATE TABLE results (job bigint PRIMARY KEY, body jsonb NOT NULL);
@@ -68,7 +67,8 @@ class Job(TypedDict):
 
     DBOS and Temporal also have `chain`, a workflow of `CHAIN_STEPS` empty steps, and `runs`, which is
     `number` workflows of `RUN_STEPS` empty steps, `RUNS_AT_ONCE` at a time. Temporal also has `local_runs`,
-    whose steps are local activities, and `slow_runs`, whose steps sleep for `SLOW_STEP_S`.
+    whose steps are local activities, and an action for each of `steady_loads.LOADS`, with `number` runs.
+    Both have `wait`, which is `task_log.wait`.
     """
 
     action: str
@@ -86,6 +86,10 @@ class Producer(Protocol):
 
 def database_url() -> str:
     return os.environ[DATABASE_VARIABLE]
+
+
+def get_slots() -> int | None:
+    return int(os.environ[SLOTS_VARIABLE]) if SLOTS_VARIABLE in os.environ else None
 
 
 def report_ready() -> None:
@@ -126,6 +130,6 @@ async def _produce(producer: Producer) -> None:
         request, began = orjson.loads(line), time.perf_counter()
         action, now = request["action"], time.time()
         await producer.enqueue([Job(action=action, number=n, sent_at=now) for n in range(*request["range"])])
-        if action in ("empty", "write", "chain", "runs"):
+        if action in ("empty", "write", "wait", "chain", "runs"):
             await wait_until(producer.is_idle, began)
         report_ready()

@@ -14,14 +14,17 @@ import sqlalchemy
 from dbos import DBOS, DBOSClient
 from psycopg_pool import ConnectionPool
 
-from benchmarks.peers.queues import application
-from benchmarks.peers.queues.application import Job, database_url, main, report_ready
+from benchmarks.peers.queues import application, task_log
+from benchmarks.peers.queues.application import Job, database_url, get_slots, main, report_ready
 
 ENQUEUE_BATCH: Final = 250
 CONCURRENCY: Final = 50
 THREADS: Final = 16
 POLL_S: Final = 0.02
+WAIT_POLL_S: Final = 0.1
 NAME: Final = "bench"
+WAIT: Final = "wait"
+"""The name of the async workflow that waits in its only step, and of its queue."""
 
 _IS_IDLE: Final = """
 SELECT NOT EXISTS (SELECT FROM dbos.workflow_status WHERE status = 'ENQUEUED')
@@ -36,6 +39,8 @@ class Producer:
 
     async def enqueue(self, jobs: list[Job]) -> None:
         options = {"workflow_name": "job", "queue_name": NAME, "app_version": NAME}
+        if jobs and jobs[0]["action"] == WAIT:
+            options |= {"workflow_name": WAIT, "queue_name": WAIT}
         for offset in range(0, len(jobs), ENQUEUE_BATCH):
             with self._engine.begin() as conn:
                 for job in jobs[offset : offset + ENQUEUE_BATCH]:
@@ -78,7 +83,13 @@ def _launch(name: str) -> None:
             if is_first and job["action"] == "hold":
                 time.sleep(application.HOLD_S)
 
+    wait_step = DBOS.step(name="wait_step")(task_log.wait)
+
+    async def wait(_job: Job) -> None:
+        await wait_step()
+
     DBOS.workflow(name="job")(handle)
+    DBOS.workflow(name=WAIT)(wait)
     DBOS(
         config={
             "name": NAME,
@@ -91,6 +102,8 @@ def _launch(name: str) -> None:
     )
     DBOS.launch()
     DBOS.register_queue(NAME, worker_concurrency=CONCURRENCY, polling_interval_sec=POLL_S)
+    if slots := get_slots():
+        DBOS.register_queue(WAIT, worker_concurrency=slots, polling_interval_sec=WAIT_POLL_S)
 
 
 async def work(name: str) -> None:

@@ -14,18 +14,19 @@ from temporalio import activity, workflow
 from temporalio.client import Client
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
+from benchmarks.peers.queues import task_log
 from benchmarks.peers.queues.application import (
     CHAIN_STEPS,
     RUN_STEPS,
     RUNS_AT_ONCE,
-    SLOW_RUNS_AT_ONCE,
-    SLOW_STEP_S,
     TEMPORAL_VARIABLE,
     Job,
+    get_slots,
     main,
     open_handler,
     report_ready,
 )
+from benchmarks.peers.queues.steady_loads import CHILDREN_AT_ONCE, LOADS, WAIT_S
 from benchmarks.waiting import repeat
 
 TASK_QUEUE: Final = "bench-peer"
@@ -58,9 +59,51 @@ class Run:
     @workflow.run
     async def run(self, action: str) -> None:
         execute = workflow.execute_local_activity if action == "local_runs" else workflow.execute_activity
-        name = "slow_step" if action == "slow_runs" else "step"
         for _ in range(RUN_STEPS):
-            await execute(name, start_to_close_timeout=timedelta(hours=1))
+            await execute("step", start_to_close_timeout=timedelta(hours=1))
+
+
+async def _execute_step(name: str) -> None:
+    await workflow.execute_activity(name, start_to_close_timeout=timedelta(hours=1))
+
+
+@workflow.defn(name="steps")
+class SlowSteps:
+    @workflow.run
+    async def run(self, count: int) -> None:
+        for _ in range(count):
+            await _execute_step("slow_step")
+
+
+@workflow.defn(name="signal")
+class SignalAndTimer:
+    def __init__(self) -> None:
+        self._has_reply = False
+
+    @workflow.signal
+    def reply(self) -> None:
+        self._has_reply = True
+
+    @workflow.run
+    async def run(self, _count: int) -> None:
+        await _execute_step("step")
+        await workflow.wait_condition(lambda: self._has_reply, timeout=timedelta(hours=1))
+        await workflow.sleep(WAIT_S)
+        await _execute_step("step")
+
+
+@workflow.defn(name="parent")
+class Parent:
+    @workflow.run
+    async def run(self, count: int) -> None:
+        slots = asyncio.Semaphore(CHILDREN_AT_ONCE)
+
+        async def execute_child() -> None:
+            async with slots:
+                await workflow.execute_child_workflow(SlowSteps.run, 1)
+
+        await _execute_step("step")
+        await asyncio.gather(*(execute_child() for _ in range(count)))
 
 
 class Producer:
@@ -69,9 +112,12 @@ class Producer:
         self._results: list[asyncio.Task[None]] = []
 
     async def enqueue(self, jobs: list[Job]) -> None:
-        if jobs and (action := jobs[0]["action"]) in ("runs", "local_runs", "slow_runs"):
-            at_once = SLOW_RUNS_AT_ONCE if action == "slow_runs" else RUNS_AT_ONCE
-            await repeat(partial(self._execute_run, action), jobs[0]["number"], at_once)
+        action = jobs[0]["action"] if jobs else ""
+        if action in ("runs", "local_runs"):
+            await repeat(partial(self._execute_run, action), jobs[0]["number"], RUNS_AT_ONCE)
+            return
+        if action in LOADS:
+            await LOADS[action].run(self._execute_steady, jobs[0]["number"])
             return
         for offset in range(0, len(jobs), JOBS_PER_WORKFLOW):
             handle = await self._client.start_workflow(
@@ -81,6 +127,14 @@ class Producer:
 
     async def _execute_run(self, action: str) -> None:
         await self._client.execute_workflow(Run.run, action, id=str(uuid4()), task_queue=TASK_QUEUE)
+
+    async def _execute_steady(self, name: str, count: int) -> None:
+        name = "steps" if name == "loop" else name  # A short loop needs no continue-as-new.
+        handle = await self._client.start_workflow(name, count, id=str(uuid4()), task_queue=TASK_QUEUE)
+        if name == "signal":
+            await asyncio.sleep(WAIT_S)
+            await handle.signal("reply")
+        await handle.result()
 
     async def is_idle(self) -> bool:
         await asyncio.gather(*self._results)
@@ -96,7 +150,7 @@ async def work(_name: str) -> None:
 
     @activity.defn(name="job")
     async def run_job(job: Job) -> None:
-        await handle(job)
+        await (task_log.wait() if job["action"] == "wait" else handle(job))
 
     @activity.defn(name="step")
     async def run_step() -> None:
@@ -104,14 +158,15 @@ async def work(_name: str) -> None:
 
     @activity.defn(name="slow_step")
     async def run_slow_step() -> None:
-        await asyncio.sleep(SLOW_STEP_S)
+        await asyncio.sleep(WAIT_S)
 
     worker = Worker(
         await Client.connect(os.environ[TEMPORAL_VARIABLE]),
         task_queue=TASK_QUEUE,
-        workflows=[Jobs, Run],
+        workflows=[Jobs, Run, SlowSteps, SignalAndTimer, Parent],
         activities=[run_job, run_step, run_slow_step],
         workflow_runner=UnsandboxedWorkflowRunner(),
+        max_concurrent_activities=get_slots(),
     )
     report_ready()
     await worker.run()

@@ -11,9 +11,19 @@ import pytest
 
 from benchmarks import docs
 from benchmarks.cost import Cost
-from benchmarks.peers import rendering, runs
-from benchmarks.peers.model import Comparison, System, Workload
-from benchmarks.publishing import describe_commit
+from benchmarks.peers import rendering, runs, steady, waiting_tables
+from benchmarks.peers.model import (
+    Comparison,
+    Occupancy,
+    ShortRun,
+    SteadyResults,
+    System,
+    WaitingResults,
+    WaitingTasks,
+    Workload,
+)
+from benchmarks.peers.queues.task_log import TaskLog
+from benchmarks.publishing import Document, describe_commit
 from benchmarks.scaling import Point
 
 ORIGIN = {"date": "2026-12-01", "commit": "abc1234", "cores": 2, "machine": "x86_64", "python": "3.11.7"}
@@ -63,6 +73,61 @@ def test_tables_of_runs_show_the_loss_and_mark_what_is_calculated() -> None:
     assert "3.00 times the CPU" in runs.section(document)
     assert "| For 50 a second, calculated |" in runs.projection(document)
     assert "| Core worker | 40 ms | 25 | 3 replicas | 29 replicas |" in runs.projection(document)
+
+
+def record(results: Comparison) -> Document:
+    document: Document = json.loads(json.dumps({"origin": ORIGIN, **asdict(results)}))
+    return document
+
+
+def test_cpu_of_waiting_runs_leaves_out_the_idle_cost() -> None:
+    idle = {
+        System.REGISTRY: Cost(1, 30, {"core": 3}, 0, 0),
+        System.TEMPORAL: Cost(1, 30, {"temporal": 0}, 0, 0),
+    }
+    load = {
+        System.REGISTRY: Cost(100, 50, {"core": 25}, 0, 0),
+        System.TEMPORAL: Cost(100, 50, {"temporal": 5}, 0, 0),
+    }
+    quick = {system: [cost()] for system in runs.LABELS}
+    document = record(Comparison(runs=quick, steady=SteadyResults(idle, {"signal": load})))
+
+    assert "| A signal and a timer | 200 ms | 50 ms | 4.0 × |" in steady.section(document)
+    assert "| A signal and a timer | 200 ms | 50 ms | Not measured |" in steady.headline(document, document)
+
+
+def test_tables_of_waiting_tasks_mark_missed_targets() -> None:
+    tasks = {
+        System.REGISTRY: WaitingTasks(Occupancy(1_000, 1_000, 210), cost(jobs_per_s=100), 1),
+        System.TEMPORAL: WaitingTasks(Occupancy(1_000, 1_000, 70), cost(jobs_per_s=110), 1),
+    }
+    results = WaitingResults(
+        tasks,
+        ShortRun(50, idle_s=0.1, beside_s=0.15),
+        runs=Occupancy(1_000, 999, 220),
+        forked=Occupancy(50, 50, 700),
+        isolated=Occupancy(50, 50, 7_000),
+    )
+    document = record(Comparison(waiting=results))
+
+    section = waiting_tables.section(document)
+
+    assert "| time of the async tasks ÷ Temporal's | 1.10 × | ≤ 1.25 |" in section
+    assert "| memory of the async tasks ÷ Temporal's | 3.00 × | ≤ 2.5, **missed** |" in section
+    assert "| 999 | ≥ 1,000, **missed** |" in section
+    assert "| memory of forked sync tasks ÷ isolated | 0.10 × | ≤ 0.25 |" in section
+    assert "| Async tasks | 1,000 of 1,000 | 210 MiB |" in waiting_tables.worker_memory(document)
+
+
+def test_task_log_counts_only_overlapping_tasks_as_at_once(tmp_path: Path) -> None:
+    log = TaskLog(tmp_path)
+
+    with log.record_task(), log.record_task():
+        pass
+    with log.record_task():
+        pass
+
+    assert (log.count_started(), log.count_max_at_once()) == (3, 2)
 
 
 def test_point_is_the_total_of_its_rounds() -> None:

@@ -1,0 +1,44 @@
+"""The loads of runs that wait. Runlane and Temporal each implement their workflows under the same names."""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from benchmarks.waiting import repeat
+
+WAIT_S: Final = 3
+"""The duration of a slow step, of the wait for a signal, and of a timer."""
+CHILDREN_AT_ONCE: Final = 100
+
+Execute = Callable[[str, int], Awaitable[object]]
+"""Runs the workflow of a name to its end. The number is its input: how many steps or children it has."""
+
+
+@dataclass(frozen=True, slots=True)
+class SteadyLoad:
+    label: str
+    workflow: str
+    runs: int
+    """For the workflow `parent`, the children of a single run."""
+    at_once: int
+    steps: int = 1
+    """The number of consecutive waits in one run."""
+
+    async def run(self, execute: Execute, runs: int) -> None:
+        """Spread the first starts over one run's duration, and then replace each run that ends."""
+        if self.workflow == "parent":
+            await execute(self.workflow, runs)
+            return
+        # The steps of a loop are all alike, so the duration of one is enough to spread them.
+        ramp_up_s = WAIT_S if self.workflow == "loop" else WAIT_S * self.steps
+        await repeat(partial(execute, self.workflow, self.steps), runs, self.at_once, ramp_up_s)
+
+
+LOADS: Final = {
+    "steps_30": SteadyLoad(f"Three steps of {WAIT_S} s, 30 runs at once", "steps", 90, 30, steps=3),
+    "steps_200": SteadyLoad(f"Three steps of {WAIT_S} s, 200 runs at once", "steps", 400, 200, steps=3),
+    "signal": SteadyLoad("A signal and a timer", "signal", 90, 30, steps=2),
+    "loop": SteadyLoad(f"A loop of five steps of {WAIT_S} s", "loop", 60, 30, steps=5),
+    "children": SteadyLoad("Each of 200 children", "parent", 200, CHILDREN_AT_ONCE),
+}
