@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import signal
 import sys
 from dataclasses import dataclass, replace
@@ -14,6 +15,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from runlane.db.connection import Pool, encode_json
+from runlane.settings import Settings
 from runlane.work.kinds import ProcessLimits
 from runlane.work.runner import shared_process
 from runlane.work.runner.process import Program
@@ -25,6 +27,7 @@ from tests.support.work.work_runner_harness import RunnerHarness
 pytestmark = pytest.mark.integration
 
 SHORT_GRACE = timedelta(milliseconds=300)
+ENDED = "SELECT count(ended_at) = cardinality($1::uuid[]) FROM work_attempts WHERE item_id = ANY($1)"
 _PROGRAMS: list[Program] = []
 
 
@@ -393,3 +396,27 @@ async def test_older_sdk_gets_a_process_for_each_attempt(app: App) -> None:
         await app.start("wait")
         await app.start("wait")
     assert len(set(app.pids())) == 2
+
+
+async def test_guide_shows_what_happens_to_a_single_connection_and_the_remedy(
+    app: App, settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    guide = (ROOT / "docs/guides/tasks/async.md").read_text()
+    blocks = dict(re.findall(r'```(?:python title="(\w+)"|text)\n(.*?)```', guide, re.DOTALL))
+    with_pool = re.sub(r"@hook.*?\n\n\n", blocks["pool"] + "\n\n", blocks["one_connection"], flags=re.DOTALL)
+    monkeypatch.setenv("SHOP_DATABASE_URL", settings.database_url)
+
+    async def find_errors(module: str, source: str) -> set[str]:
+        (app.runner.folder / f"{module}.py").write_text(source.replace("pg_sleep(1)", "pg_sleep(0.3)"))
+        program = await load_application([module], app.runner.folder, sys.executable, ProcessLimits())
+        runner = replace(app.runner, program=program)
+        items = [await runner.enqueue("", "report", payload="{}") for _ in range(2)]
+        async with runner.claiming(1, asynchronous=2):
+            await until(lambda: runner.pool.fetchval(ENDED, items))
+        return {((await runner.details(item))["last_error"] or "").partition("\n")[0] for item in items} - {
+            ""
+        }
+
+    (error,) = await find_errors("one_connection", blocks["one_connection"])
+    assert blocks[""].strip() in error
+    assert await find_errors("with_pool", with_pool) == set()
