@@ -33,7 +33,7 @@ release=$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 images_from=''
 # Regular expressions: the start of a line in .env, the settings that an application's worker reads, and secret variables.
 assignment='^\s*(export\s+)?'
-worker_settings='RUNLANE_(WORK_(SLOTS|MEMORY_LIMIT_MB|AGING_INTERVAL_S)|DATABASE_POOL_SIZE|DRAIN_TIMEOUT_S|LOG_(FORMAT|LEVEL)|REDACTION)|PIPELINE_WORK_\w+'
+worker_settings='RUNLANE_(WORK_((ASYNC_)?SLOTS|MEMORY_LIMIT_MB|AGING_INTERVAL_S)|DATABASE_POOL_SIZE|DRAIN_TIMEOUT_S|LOG_(FORMAT|LEVEL)|REDACTION)|PIPELINE_WORK_\w+'
 otel_secrets='OTEL_\w+_(HEADERS|CLIENT_KEY)'
 
 say() { printf '%s\n' "$*" >&2; }

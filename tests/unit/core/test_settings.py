@@ -65,6 +65,12 @@ def test_drain_timeout_has_a_default_for_each_kind_of_worker(
     assert (settings.queue_drain_s, settings.scan_drain_s) == expected
 
 
+def test_empty_numbers_of_slots_count_as_unset(load: Load) -> None:
+    settings = load(RUNLANE_WORK_SLOTS="", RUNLANE_WORK_ASYNC_SLOTS="")
+
+    assert (settings.work_slots, settings.work_async_slots) == (None, None)
+
+
 def test_work_items_get_three_attempts_by_default(load: Load) -> None:
     assert load().work_limits.max_attempts == MAX_ATTEMPTS == 3
 

@@ -122,6 +122,7 @@ def test_settings_without_effect_are_rejected(clone: Path, line: str, message: s
 
 def test_tasks_get_their_own_variables_but_no_setting_of_the_server(clone: Path) -> None:
     kept = "BILLING_TOKEN=a\nRUNLANE_WORK_APPS=billing\nexport RUNLANE_WORK_SLOTS=2\nOTEL_SERVICE_NAME=b\n"
+    kept += "RUNLANE_WORK_ASYNC_SLOTS=500\n"
     withheld = (
         "RUNLANE_DATABASE_DIRECT_URL=c\n export runlane_temporal_api_key = d\nOTEL_EXPORTER_OTLP_HEADERS=e\n"
     )
