@@ -248,8 +248,9 @@ async def test_item_details_include_history_but_no_lease_token(queue: QueueHarne
 
 
 async def test_paginated_list_includes_the_last_error(queue: QueueHarness, api_pool: Pool) -> None:
-    await queue.add(*(item(n, label="doc/1") for n in range(5)), item(kind=OTHER_KIND, queue="extraction"))
+    await queue.add(*(item(n, label="doc/1") for n in range(5)))
     await queue.fail(*(claim.ref for claim in await queue.claim(3)))
+    await queue.add(item(kind=OTHER_KIND, queue="extraction"))
     await queue.archive(limit=1)
     filters = ItemFilter(
         ItemSelector(status=WorkStatus.FAILED, kind="render_doc", queue="general", label="doc/1")
@@ -275,13 +276,9 @@ async def test_paginated_list_includes_the_last_error(queue: QueueHarness, api_p
 async def test_counts_and_metrics_are_exact(queue: QueueHarness, pool: Pool) -> None:
     other = await another_workspace(pool)
     await other.add(item())
-    await queue.add(
-        *(item(n) for n in range(30)),
-        item(delay=timedelta(hours=1)),
-        item(kind=OTHER_KIND, queue="extraction"),
-        item(after=(0,)),
-    )
+    await queue.add(*(item(n) for n in range(30)), item(delay=timedelta(hours=1)), item(after=(0,)))
     await queue.claim(10)
+    await queue.add(item(kind=OTHER_KIND, queue="extraction"))
 
     async with pool.acquire() as conn:
         counts = await work_queries.count_items(conn, queue.workspace_id)
