@@ -71,7 +71,9 @@ class ForkLauncher:
                 self._server = await asyncio.create_subprocess_exec(
                     *self._fresh.build_argv({**fds, "random_states": self._random_states}),
                     # The process that loaded the application has already logged what its import prints.
-                    **dict.fromkeys(("stdin", "stdout", "stderr"), asyncio.subprocess.DEVNULL),
+                    stdin=asyncio.subprocess.DEVNULL,
+                    stdout=asyncio.subprocess.DEVNULL,
+                    stderr=asyncio.subprocess.DEVNULL,
                     **self._fresh.build_options(marker, fds),
                 )
             with suppress(TimeoutError):

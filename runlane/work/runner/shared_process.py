@@ -25,6 +25,7 @@ from runlane.work.runner.output import OutputForwarder
 from runlane.work.runner.pool import ProcessPool
 from runlane.work.runner.process import ChildProcess, Submission, build_protocol_error
 from runlane_sdk._transport.protocol import (
+    CANCELLED_LEFTOVERS,
     MEMORY_GROWTH,
     SEAT_PREFIX,
     ActivityBoard,
@@ -42,7 +43,7 @@ CHECK_INTERVAL_S: Final = 0.25
 MAX_HOLD_S: Final = 2 * MAX_BLOCKED_S
 """When a call that is still under way counts as blocking. It may be an import, which would not count."""
 MAX_STALL_S: Final = 30.0
-"""How long an attempt waits for a blocking neighbour before their process is replaced."""
+"""How long one call may block other attempts before their process is replaced."""
 MAX_DRAINING: Final = 8
 """Closed processes that may wait for their last attempts before worn ones are no longer replaced."""
 _STALLED_SHARE: Final = 0.1  # Of its timeout, for which an attempt must have been stalled to be excused.
@@ -67,6 +68,8 @@ class Seat:
     output: OutputForwarder | None = None
     stalled_by: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
     """For how many seconds the attempts of each kind have blocked it."""
+    beside_cancelled: str = ""
+    """A kind whose leftovers were cancelled while it ran. It may be waiting for one of them in vain."""
     is_stopped: bool = False
     is_recalled: bool = False
     """Whether it has ended without a call of its hooks or its function."""
@@ -90,7 +93,7 @@ class SharedProcess(ChildProcess):
     def __init__(self) -> None:
         super().__init__()
         self.is_closed = False
-        self.is_worn = False  # It has grown too much.
+        self.is_worn = False  # It has grown too much, or objects at module level may be broken.
         self.is_saturated = False  # It uses most of a core.
         self._seats: dict[int, Seat] = {}
         self._free_numbers: list[int] = []
@@ -171,11 +174,14 @@ class SharedProcess(ChildProcess):
         if seat.is_refused:
             return seat.excuse
         if is_timed_out:
-            if sum(seat.stalled_by.values()) < _STALLED_SHARE * seat.timeout_s:
+            if sum(seat.stalled_by.values()) >= _STALLED_SHARE * seat.timeout_s:
+                culprit, reason = max(seat.stalled_by, key=seat.stalled_by.__getitem__), _BLOCKS
+            elif seat.beside_cancelled:
+                culprit, reason = seat.beside_cancelled, "failed with a task or a timer left running"
+            else:
                 return ""
-            culprit = max(seat.stalled_by, key=seat.stalled_by.__getitem__)
-            self.isolation.isolate(culprit, _BLOCKS)
-            return f"{culprit} {_BLOCKS}"
+            self.isolation.isolate(culprit, reason)
+            return f"{culprit} {reason}"
         if isinstance(message, FailureMessage):
             is_deliberate = message.had_no_effect or message.is_skip or message.snooze_limit_s
             return "" if is_deliberate else seat.excuse
@@ -217,7 +223,13 @@ class SharedProcess(ChildProcess):
             if seat.excuse:
                 self.isolation.suspect([seat.kind])
                 self.is_worn |= message.error_type == MemoryError.__name__
-        if message.retire == MEMORY_GROWTH:
+        if message.retire == CANCELLED_LEFTOVERS:
+            note = "The asyncio tasks or timers that this attempt left running were cancelled."
+            seat.submission.output.log.add("WARNING", "runlane", note)
+            for other in self._seats.values():
+                if not other.is_stopped:
+                    other.beside_cancelled = seat.kind
+        if message.retire in (MEMORY_GROWTH, CANCELLED_LEFTOVERS):
             if not self.is_worn:
                 log.info("work_child_replaced", **seat.submission.output.tags, reason=message.retire)
             self.is_worn = True
@@ -300,7 +312,7 @@ class SharedProcess(ChildProcess):
         elif held_s >= MAX_HOLD_S:
             self._close(None, _BLOCKS)
         # The other attempts are repeated elsewhere, and so is the one that blocks.
-        if holder and self.is_closed and any(_is_stalled(seat) for seat in self._seats.values()):
+        if holder and held_s >= MAX_STALL_S and self.is_closed and len(self._seats) > 1:
             self._replace(holder, _BLOCKS, excuses_culprit=True)
             self._mark_lost()
         elif held_s >= MAX_STALL_S and not holder:
@@ -332,10 +344,6 @@ class SharedProcess(ChildProcess):
         if len(seats) > 1:
             for seat in seats:
                 seat.excuse = seat.excuse or "its process, which it shared with other attempts, has crashed"
-
-
-def _is_stalled(seat: Seat) -> bool:
-    return sum(seat.stalled_by.values()) >= MAX_STALL_S
 
 
 class SharedPool:

@@ -268,6 +268,8 @@ class FollowUpSpec(Payload):
 
 MEMORY_GROWTH: Final = "memory growth"
 """The only reason to replace a process that does not say that an attempt has left something behind."""
+CANCELLED_LEFTOVERS: Final = "cancelled leftovers"
+"""A failed attempt's tasks or timers were cancelled and have ended. Other attempts may have needed them."""
 
 
 class _ResultMessage(Payload):

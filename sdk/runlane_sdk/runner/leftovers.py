@@ -3,12 +3,91 @@
 import asyncio
 import resource
 import sys
+import sysconfig
 import threading
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
+from types import FrameType
 from typing import Any, Final
+from weakref import WeakSet
 
 SETTLE_S: Final = 0.25  # Time for threads and tasks that are already finishing.
 _BACKGROUND_LIBRARIES: Final = ("opentelemetry.", "psycopg_pool.", "sentry_sdk.")
 """Their threads and tasks start on first use, serve the whole process and do none of an item's work."""
+
+
+class Scheduled:
+    """The tasks and timers that an attempt's own code has put on the event loop.
+
+    Those of libraries are left out, because they often look after a pool that outlives the attempt.
+    """
+
+    def __init__(self) -> None:
+        self.tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self.timers: list[asyncio.TimerHandle] = []
+
+    @property
+    def has_timers(self) -> bool:
+        return not all(timer.cancelled() for timer in self.timers)
+
+    def cancel(self) -> bool:
+        """Cancel everything that has not ended, and return whether there was anything."""
+        tasks = [task for task in self.tasks if not task.done()]
+        timers = [timer for timer in self.timers if not timer.cancelled()]
+        for task in tasks:
+            if not task.cancelling():  # A second cancellation would interrupt its cleanup.
+                task.cancel()
+        for timer in timers:
+            timer.cancel()
+        return bool(tasks or timers)
+
+
+SCHEDULED: Final = ContextVar[Scheduled | None]("runlane_scheduled", default=None)
+
+
+def track_scheduling(loop: asyncio.AbstractEventLoop, modules: Iterable[str]) -> None:
+    """Record in `SCHEDULED` what the application, which consists of `modules`, puts on the event loop."""
+    packages = {module.partition(".")[0] for module in modules}
+    standard_library = sysconfig.get_path("stdlib")
+    create_task, call_at = loop.create_task, loop.call_at
+
+    def is_application(frame: FrameType) -> bool:
+        if (package := _read_package(frame)) in packages:
+            return True
+        path = frame.f_code.co_filename
+        return not (package == "runlane_sdk" or "-packages/" in path or path.startswith(standard_library))
+
+    def create_tracked_task(*args: Any, **kwargs: Any) -> asyncio.Task[Any]:
+        task = create_task(*args, **kwargs)
+        if scheduled := SCHEDULED.get():
+            caller = sys._getframe(1)
+            while _read_package(caller) == "asyncio" and caller.f_back:  # Such as `asyncio.gather`.
+                caller = caller.f_back
+            if is_application(caller):
+                scheduled.tasks.add(task)
+        return task
+
+    def call_tracked_at(when: float, callback: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        caller = sys._getframe(1)
+        if caller.f_code.co_name == "call_later" and caller.f_back:
+            caller = caller.f_back
+        if not ((scheduled := SCHEDULED.get()) and is_application(caller)):
+            return call_at(when, callback, *args, **kwargs)
+
+        def fire() -> None:
+            timer.cancel()  # A handle has no other way to show that it is no longer pending.
+            callback(*args)
+
+        timer = call_at(when, fire, **kwargs)
+        scheduled.timers = [*(each for each in scheduled.timers if not each.cancelled()), timer]
+        return timer
+
+    loop.create_task = create_tracked_task  # type: ignore[method-assign]
+    loop.call_at = call_tracked_at  # type: ignore[method-assign,assignment]
+
+
+def _read_package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def serves_process(runner: threading.Thread | asyncio.Task[Any]) -> bool:

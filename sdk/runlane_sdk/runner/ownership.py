@@ -7,27 +7,32 @@ libraries do. It also refuses the calls that would change the process under the 
 
 import asyncio
 import contextlib
+import importlib
 import inspect
+import multiprocessing.util
 import os
+import random
 import resource
 import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial, wraps
+from multiprocessing.pool import ApplyResult
 from multiprocessing.process import BaseProcess
 from typing import Any, Final, NoReturn, Protocol
 from weakref import WeakSet
 
-from runlane_sdk.runner.leftovers import serves_process
+from runlane_sdk.runner.leftovers import Scheduled, serves_process
 
 _STANDARD_OUTPUTS: Final = {"stdout": 1, "stderr": 2}
 _DEFAULT_STACK_BYTES: Final = 8 * 1024 * 1024
 _MAX_READ_BYTES: Final = 64 * 1024
+_ANYIO_BACKEND: Final = "anyio._backends._asyncio"
 _POPEN: Final = inspect.signature(subprocess.Popen)
 _SPAWN_EVENTS: Final = frozenset({"os.fork", "os.forkpty", "os.posix_spawn", "os.system"})
 _WATCHED_EVENTS: Final = _SPAWN_EVENTS | {"os.chdir", "os.putenv", "os.unsetenv"}
@@ -38,12 +43,16 @@ class Belongings:
 
     def __init__(self) -> None:
         self.tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self.scheduled = Scheduled()
         self.threads: list[threading.Thread] = []
         self.futures: WeakSet[Future[Any]] = WeakSet()
         """Work in thread and process pools, which may belong to the whole process."""
+        self.pool_results: WeakSet[ApplyResult[Any]] = WeakSet()
+        """The same for the pools of `multiprocessing`."""
         self.subprocesses: list[subprocess.Popen[Any]] = []
+        self.processes: WeakSet[BaseProcess] = WeakSet()
         self.has_spawned = False
-        """Whether it has started any process, including those that are not in `subprocesses`."""
+        """Whether it has started any process, including those that are not listed here."""
 
 
 class Owner(Protocol):
@@ -66,6 +75,10 @@ class Owner(Protocol):
 OWNER: Final = ContextVar[Owner | None]("runlane_owner", default=None)
 
 
+HELPER_PIDS: Final[set[int]] = set()
+"""Processes that `multiprocessing` has started as new programs, such as its resource tracker."""
+
+
 def _find_owner() -> Owner | None:
     owner = OWNER.get()
     return owner if owner and owner.is_running else None
@@ -85,13 +98,21 @@ def install() -> None:
     """Start tracking. Call this once, after the application has been imported."""
     _wrap(threading.Thread, "start", _start_thread)
     _wrap(ThreadPoolExecutor, "submit", _submit)
+    _wrap(ProcessPoolExecutor, "submit", _submit_to_process)
     _wrap(Future, "__init__", _create_future)
+    _wrap(ApplyResult, "__init__", _create_pool_result)
+    _track_anyio()
     _wrap(subprocess.Popen, "__init__", _create_subprocess)
+    _wrap(os, "system", _run_command)
     _wrap(BaseProcess, "start", _start_process)
+    _track_helpers()
     # Log handlers keep references to these streams, so the objects must stay the same.
     for stream in (sys.__stdout__, sys.__stderr__):
         if stream:
             _wrap(stream.buffer, "write", _write)
+    _wrap(random, "seed", partial(_refuse, "random.seed"))
+    if numpy_random := sys.modules.get("numpy.random"):
+        _wrap(numpy_random, "seed", partial(_refuse, "numpy.random.seed"))
     _wrap(signal, "alarm", partial(_refuse, "signal.alarm"))
     _wrap(signal, "setitimer", partial(_refuse, "signal.setitimer"))
     _wrap(contextlib.redirect_stdout, "__enter__", partial(_refuse, "contextlib.redirect_stdout"))
@@ -114,7 +135,7 @@ def _wrap(holder: object, name: str, replacement: Callable[..., Any]) -> None:
 
 def _start_thread(owner: Owner, start: Callable[..., None], thread: threading.Thread) -> None:
     _allow_another_stack()
-    if not serves_process(thread):
+    if not (serves_process(thread) or type(thread).__module__ == _ANYIO_BACKEND):
         thread.run = partial(_run_for, owner, thread.run)  # type: ignore[method-assign]
         threads = owner.belongings.threads
         threads[:] = [each for each in threads if each.ident is None or each.is_alive()]
@@ -138,6 +159,27 @@ def _submit(
     return future
 
 
+def _submit_to_process(owner: Owner, submit: Callable[..., Future[Any]], *args: Any, **kwargs: Any) -> Any:
+    with disown():  # The pool starts its processes and its thread when it first needs them.
+        future = submit(*args, **kwargs)
+    owner.belongings.futures.add(future)
+    return future
+
+
+def _track_anyio() -> None:
+    """Track calls in AnyIO's own thread pool, which Starlette and many other libraries use."""
+    with suppress(ImportError, AttributeError):
+        backend = importlib.import_module(_ANYIO_BACKEND).AsyncIOBackend
+        run = backend.run_sync_in_worker_thread
+
+        def run_tracked(function: Callable[..., Any], args: tuple[Any, ...], *rest: Any, **named: Any) -> Any:
+            if owner := _find_owner():
+                function, args = _run_for, (owner, partial(function, *args))
+            return run(function, args, *rest, **named)
+
+        backend.run_sync_in_worker_thread = staticmethod(run_tracked)
+
+
 def _run_for(owner: Owner, function: Callable[[], Any]) -> Any:
     with owner.use_thread():
         return function()
@@ -146,6 +188,11 @@ def _run_for(owner: Owner, function: Callable[[], Any]) -> Any:
 def _create_future(owner: Owner, create: Callable[..., None], future: Future[Any]) -> None:
     create(future)
     owner.belongings.futures.add(future)
+
+
+def _create_pool_result(owner: Owner, create: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    create(*args, **kwargs)
+    owner.belongings.pool_results.add(args[0])
 
 
 class _StackAllowance:
@@ -205,7 +252,24 @@ def _forward_output(owner: Owner, reader: int) -> None:
 
 def _start_process(owner: Owner, start: Callable[..., None], process: BaseProcess) -> None:
     owner.belongings.has_spawned = True
+    owner.belongings.processes.add(process)
     start(process)
+
+
+def _run_command(_owner: Owner, _system: Callable[..., int], command: str | bytes) -> int:
+    """Do what `os.system` does, but as a subprocess whose owner and output are known."""
+    code = subprocess.call(command, shell=True, close_fds=False)  # noqa: S602
+    return code << 8 if code >= 0 else -code
+
+
+def _track_helpers() -> None:
+    spawn = multiprocessing.util.spawnv_passfds
+
+    def spawn_tracked(*args: Any) -> int:
+        HELPER_PIDS.add(pid := spawn(*args))
+        return pid
+
+    multiprocessing.util.spawnv_passfds = spawn_tracked  # type: ignore[assignment]
 
 
 def _write(owner: Owner, _write: Callable[..., int], data: bytes) -> int:

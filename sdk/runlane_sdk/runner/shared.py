@@ -5,8 +5,11 @@ worker then decides what to do about it, because this process may be blocked or 
 """
 
 import asyncio
+import decimal
+import heapq
 import inspect
 import mmap
+import multiprocessing
 import os
 import resource
 import sys
@@ -20,6 +23,7 @@ from contextvars import Context, copy_context
 from typing import Any, Final, NoReturn
 
 from runlane_sdk._transport.protocol import (
+    CANCELLED_LEFTOVERS,
     MAX_SEATS,
     MEMORY_GROWTH,
     SEAT_PREFIX,
@@ -48,6 +52,7 @@ from runlane_sdk.runner.watchdog import list_children
 _STDERR: Final = 2
 _MIB: Final = 1024 * 1024
 _MAX_OPEN_FILES: Final = 65_536
+_THIS_THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 _ARGUMENT_READERS: Final = 8
 _MIN_BLOCKED_S: Final = 0.1  # The same as asyncio's `slow_callback_duration`.
 _MAX_ORDINARY_CPU_S: Final = 0.25
@@ -123,6 +128,9 @@ class SharedProcess:
         self.attempts.add(attempt)
         context = self._context.copy()
         context.run(OWNER.set, attempt)
+        context.run(leftovers.SCHEDULED.set, attempt.belongings.scheduled)
+        # Code changes this object in place, and the import may have created one that all would inherit.
+        context.run(lambda: decimal.setcontext(decimal.getcontext().copy()))
         attempt.start(context)
 
     def forget(self, attempt: "_SharedAttempt") -> None:
@@ -144,10 +152,14 @@ class SharedProcess:
 
         This includes the orphans of an attempt's subprocesses, which become children of this process.
         """
+        if any(each in attempt.belongings.processes for each in multiprocessing.active_children()):
+            return True
         if sys.platform != "linux":
             return any(each.returncode is None for each in attempt.belongings.subprocesses)
         others = self.attempts - {attempt}
-        known = self._children | {each.pid for other in others for each in other.belongings.subprocesses}
+        known = {each.pid for other in others for each in other.belongings.subprocesses}
+        known |= self._children | ownership.HELPER_PIDS
+        known |= {each.pid or 0 for each in multiprocessing.active_children()}
         return any(is_running and pid not in known for pid, is_running in list_children().items())
 
     def _watch_callbacks(self) -> None:
@@ -167,7 +179,7 @@ class SharedProcess:
         attempt = owner if isinstance(owner, _SharedAttempt) and owner.is_running else None
         fields = self.fields
         modules = len(sys.modules)
-        cpu_at_start = time.thread_time()
+        usage = resource.getrusage(_THIS_THREAD)
         fields[ActivityBoard.HOLDER] = attempt.seat if attempt else ActivityBoard.NO_SEAT
         fields[ActivityBoard.HELD_SINCE] = started_at = time.monotonic()
         try:
@@ -176,11 +188,30 @@ class SharedProcess:
             fields[ActivityBoard.HELD_SINCE] = 0
             seconds = time.monotonic() - started_at
             fields[ActivityBoard.BUSY_S] += seconds
-            # An import within a function is slow only once.
-            if attempt and seconds >= _MIN_BLOCKED_S and len(sys.modules) == modules:
-                cpu_s = time.thread_time() - cpu_at_start
-                if cpu_s >= _MAX_ORDINARY_CPU_S or seconds - cpu_s >= _MIN_BLOCKED_S:
+            if seconds >= _MIN_BLOCKED_S and _has_blocked(seconds, usage):
+                self._postpone_timers(seconds, owner)
+                if attempt and len(sys.modules) == modules:  # An import is slow only once.
                     attempt.notify(BlockedMessage(seconds=seconds))
+
+    def _postpone_timers(self, seconds: float, culprit: ownership.Owner | None) -> None:
+        """Give the other attempts back the time that a call has blocked them.
+
+        Otherwise their own timeouts, such as `asyncio.timeout`, would expire although nothing was slow.
+        asyncio has no public way to move a timer.
+        """
+        timers = self.loop._scheduled  # type: ignore[attr-defined]
+        for timer in timers:
+            if timer._context.get(OWNER) not in (None, culprit):
+                timer._when += seconds
+        heapq.heapify(timers)
+
+
+def _has_blocked(seconds: float, before: resource.struct_rusage) -> bool:
+    """Return whether a callback was slow because it computed or slept, and not because the host was busy."""
+    after = resource.getrusage(_THIS_THREAD)
+    cpu_s = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+    has_slept = after.ru_nvcsw > before.ru_nvcsw
+    return cpu_s >= _MAX_ORDINARY_CPU_S or (has_slept and seconds - cpu_s >= _MIN_BLOCKED_S)
 
 
 class _SharedAttempt(BaseAttempt):
@@ -200,6 +231,7 @@ class _SharedAttempt(BaseAttempt):
         self._is_exclusive = is_exclusive
         self._context: HandlerContext[Any] | None = None
         self._threads = 0
+        self._has_cancelled_leftovers = False
         self._started_at = time.monotonic()
         self._result: SuccessMessage | FailureMessage | None = None
         self._main: asyncio.Task[None] | None = None  # The loop keeps only weak references to tasks.
@@ -309,14 +341,20 @@ class _SharedAttempt(BaseAttempt):
     def _settle(self, _task: object = None, waited_s: float = 0.0) -> None:
         """Report the result once everything that the attempt has started has ended, or else what is left."""
         result = self._result or build_failure(asyncio.CancelledError())
+        has_failed = self.is_stopped or isinstance(result, FailureMessage)
+        if has_failed and waited_s >= leftovers.SETTLE_S:  # For example, the other calls of a `gather`.
+            self._has_cancelled_leftovers |= self.belongings.scheduled.cancel()
         leftover = self._find_leftover()
-        must_end = self._is_exclusive or self.is_stopped or isinstance(result, FailureMessage)
+        must_end = self._is_exclusive or has_failed
         has_neighbours = len(self._process.attempts) > 1
-        if leftover and waited_s < (_PATIENT_SETTLE_S if must_end and has_neighbours else leftovers.SETTLE_S):
+        patience_s = _PATIENT_SETTLE_S if must_end and has_neighbours else leftovers.SETTLE_S
+        if leftover and waited_s < (max(patience_s, 2 * leftovers.SETTLE_S) if has_failed else patience_s):
             delay_s = min(max(waited_s, 0.001), 0.1)
             self._loop.call_later(delay_s, self._settle, None, waited_s + delay_s)
             return
         retire = f"{leftover} left running" if leftover else self._process.check_health()
+        if self._has_cancelled_leftovers and retire in ("", MEMORY_GROWTH):
+            retire = CANCELLED_LEFTOVERS
         self._process.forget(self)
         with self._lock:
             self._has_ended = True
@@ -332,12 +370,16 @@ class _SharedAttempt(BaseAttempt):
             return "a subprocess"
         if any(not (task.done() or leftovers.serves_process(task)) for task in belongings.tasks):
             return "an asyncio task"
+        if belongings.scheduled.has_timers:
+            return "a timer"
         if self._threads or any(thread.is_alive() for thread in belongings.threads):
             return "a thread"
         try:
-            return "" if all(future.done() for future in belongings.futures) else "a call in a pool"
+            is_done = all(future.done() for future in belongings.futures)
+            is_done &= all(result.ready() for result in belongings.pool_results)
         except RuntimeError:  # Another thread has just added a call.
-            return "a call in a pool"
+            is_done = False
+        return "" if is_done else "a call in a pool"
 
 
 @contextmanager

@@ -176,7 +176,7 @@ async def test_numpy_and_pandas_work_in_forks(
 ) -> None:
     def install() -> None:
         subprocess.run([sys.executable, "-m", "venv", tmp_path / ".pip"], check=True)
-        command = [tmp_path / ".pip/bin/pip", "install", "-q", "--target", tmp_path / ".libraries"]
+        command = [f"{tmp_path}/.pip/bin/pip", "install", "-q", "--target", f"{tmp_path}/.libraries"]
         subprocess.run([*command, "numpy", "pandas", "pyarrow"], check=True)
 
     await asyncio.to_thread(install)

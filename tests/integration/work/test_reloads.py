@@ -4,7 +4,7 @@ import asyncio
 import sys
 from asyncio import to_thread
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -151,10 +151,13 @@ async def test_version_starts_no_process_that_would_import_an_edit(
 
     monkeypatch.setattr("runlane.processes.queue_worker.load_configured_application", load_late)
     async with project.serve():
-        (handler,) = project.list_handlers()
+        (server,) = project.list_handlers()
+        processes = [server, *server.children(recursive=True)]  # Its forks have the loaded code too.
         project.save()
-        handler.kill()
-        await until(lambda: not project.list_handlers())
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+        await until(lambda: not any(is_process_alive(process.pid) for process in processes))
         item = await to_thread(project.client.enqueue, "shop.quick", {})
         await until(lambda: project.pool.fetchval(FIRST_OUTCOME, item.id))
 
@@ -170,7 +173,7 @@ async def test_work_goes_on_beside_a_slow_task_after_a_broken_edit(
     released: list[HandlerProcess] = []
     release = ProcessPool.release
 
-    def record(pool: ProcessPool, child: HandlerProcess) -> None:
+    def record(pool: ProcessPool[HandlerProcess], child: HandlerProcess) -> None:
         release(pool, child)
         released.append(child)
 

@@ -50,9 +50,9 @@ class App:
         await self.runner.wait_for_log(label, count + 1)
         return item
 
-    async def disturb(self, how: str, kind: str = "disturb") -> UUID:
+    async def disturb(self, how: str, kind: str = "disturb", **arguments: object) -> UUID:
         self.open("disturb")
-        return await self.start(kind, "disturb", how=how)
+        return await self.start(kind, "disturb", how=how, **arguments)
 
     def open(self, gate: str = "gate") -> None:
         (self.runner.folder / gate).touch()
@@ -280,10 +280,11 @@ async def test_attempt_that_does_not_stop_is_killed_before_it_fails(app: App, ho
     assert list(app.isolated) == ["disturb_briefly"]
 
 
-async def test_stopped_attempt_is_reported_only_after_its_thread_has_ended(app: App) -> None:
+@pytest.mark.parametrize("how", ["thread", "anyio"])
+async def test_stopped_attempt_is_reported_only_after_its_thread_has_ended(app: App, how: str) -> None:
     async with app.worker() as executor:
-        beside = await app.start("wait")
-        late = await app.disturb("thread", "disturb_briefly")
+        beside = await app.start("wait_using", how="anyio")
+        late = await app.disturb(how, "disturb_briefly")
         await until(lambda: any(item.is_timed_out for item in executor._busy))
         await asyncio.sleep(0.5)  # Nothing must happen.
         assert await app.runner.queue.status(late) == ["running"]
@@ -294,11 +295,79 @@ async def test_stopped_attempt_is_reported_only_after_its_thread_has_ended(app: 
         assert (await app.outcomes(beside), app.isolated) == (["done"], {})
 
 
-@pytest.mark.parametrize("how", ["leave_task", "leave_thread", "leave_call", "leave_orphan", "leave_process"])
-async def test_success_with_leftovers_retires_the_process_after_its_neighbours(app: App, how: str) -> None:
+@pytest.mark.parametrize("how", ["gather", "leave_timer"])
+async def test_tasks_and_timers_of_a_failed_attempt_are_cancelled_without_an_interruption(
+    app: App, how: str
+) -> None:
     async with app.worker():
         beside = await app.start("wait")
-        pid = await app.result(await app.disturb(how))
+        failed = await app.disturb(how, fails=True)
+        assert await app.outcomes(failed, "failed") == ["failed"]
+        app.open("late")
+        await app.start("wait")
+        app.open()
+        assert await app.outcomes(beside) == ["done"]
+    assert (app.pids("effect"), app.isolated, len(set(app.pids()))) == ([], {}, 2)
+    assert "were cancelled" in await app.log_of(failed)
+
+
+async def test_timeout_beside_cancelled_leftovers_does_not_count(app: App) -> None:
+    async with app.worker():
+        beside = await app.start("wait_briefly")
+        await app.disturb("gather")
+        await app.runner.wait_for_log("wait", 2)
+        app.open()
+        assert await app.outcomes(beside) == ["released", "done"]
+    assert list(app.isolated) == ["disturb"]
+
+
+async def test_thread_of_a_failed_attempt_ends_before_its_failure_counts(app: App) -> None:
+    async with app.worker():
+        beside = await app.start("wait")
+        await app.runner.wait_for_status(await app.disturb("leave_thread", fails=True), "failed")
+        assert not is_process_alive(app.pids("disturb")[0])
+        app.open()
+        assert await app.outcomes(beside) == ["released", "done"]
+
+
+async def test_timer_does_not_outlast_an_attempt_with_its_own_process(app: App) -> None:
+    async with app.worker(slots=1):
+        ways = ("nothing", "leave_timer", "nothing")
+        first, second, third = [await app.result(await app.disturb(how, "disturb_alone")) for how in ways]
+    assert first == second != third
+
+
+@pytest.mark.parametrize("how", ["fork", "spawn", "command"])
+async def test_attempt_is_not_blamed_for_the_processes_of_a_neighbour(app: App, how: str) -> None:
+    async with app.worker():
+        beside = await app.start("wait_using", how=how)
+        assert await app.result(await app.add("behave", how="subprocess")) == app.pids()[0]
+        app.open()
+        assert (await app.outcomes(beside), app.isolated) == (["done"], {})
+
+
+async def test_each_attempt_has_its_own_decimal_context(app: App) -> None:
+    async with app.worker():
+        items = [await app.start("wait_using", how="decimal") for _ in range(2)]
+        app.open()
+        assert [await app.result(item) for item in items] == [21, 21]
+
+
+async def test_blocked_time_does_not_count_toward_a_timeout_in_the_code_of_a_neighbour(app: App) -> None:
+    async with app.worker():
+        blocker = await app.start("disturb", "disturb", how="block_once")
+        beside = await app.start("wait_using", how="timeout")
+        app.open("disturb")
+        assert [await app.outcomes(item) for item in (blocker, beside)] == [["done"]] * 2
+
+
+@pytest.mark.parametrize(
+    "what", ["task", "timer", "thread", "call", "pool_call", "subprocess", "orphan", "process"]
+)
+async def test_success_with_leftovers_retires_the_process_after_its_neighbours(app: App, what: str) -> None:
+    async with app.worker():
+        beside = await app.start("wait")
+        pid = await app.result(await app.disturb(f"leave_{what}"))
         await app.start("wait")
         assert (app.pids().count(pid), list(app.isolated)) == (1, ["disturb"])
         app.open()
@@ -315,7 +384,7 @@ async def test_leftovers_of_an_exclusive_attempt_end_before_its_success_counts(a
         assert await app.outcomes(beside) == ["released", "done"]
 
 
-@pytest.mark.parametrize("how", ["chdir", "environ", "alarm", "redirect"])
+@pytest.mark.parametrize("how", ["chdir", "environ", "seed", "alarm", "redirect"])
 async def test_call_that_would_change_the_process_moves_its_function(app: App, how: str) -> None:
     async with app.worker():
         beside = await app.start("wait")
@@ -340,7 +409,7 @@ async def test_ordinary_code_is_not_isolated(app: App, monkeypatch: pytest.Monke
     async with app.worker():
         await app.disturb("subprocess")
         await until((app.runner.folder / "pid").exists)
-        ways = ("import", "same_environ", "finishing_task", "thread", "subprocess")
+        ways = ("import", "same_environ", "finishing_task", "timer", "thread", "command", "subprocess")
         items = [await app.add("behave", how=how) for how in ways]
         assert {await app.result(item) for item in items} == set(app.pids("disturb"))
     assert app.isolated == {}

@@ -6,21 +6,27 @@ They keep their log and their gates in `folder`. An attempt goes on once its gat
 import asyncio
 import contextlib
 import ctypes
+import decimal
 import io
 import logging
-import multiprocessing
+import multiprocessing.pool
 import os
+import random
 import signal
 import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextvars import ContextVar
 from datetime import timedelta
+from functools import cache
 from pathlib import Path
 
+import anyio.to_thread
+
 from runlane_sdk import PermanentError, Workflow, current_context, hook, task
+from runlane_sdk.runner import ownership
 
 TENANT = ContextVar("tenant", default="nobody")
 THREADS = ThreadPoolExecutor(2)
@@ -29,6 +35,7 @@ BACKGROUND: set[asyncio.Future[None]] = set()
 PRINTER = logging.getLogger("printer")
 PRINTER.addHandler(logging.StreamHandler(sys.stdout))
 PRINTER.propagate = False
+decimal.getcontext().prec = 20
 
 
 def note(folder: Path, label: str) -> None:
@@ -84,6 +91,32 @@ async def wait_in_thread(folder: Path) -> None:
 
 
 @task
+async def wait_using(folder: Path, how: str) -> int:
+    """Wait while holding something that a neighbour could be blamed for, or could change."""
+    loop = asyncio.get_running_loop()
+    match how:
+        case "anyio":  # The pool keeps the idle thread for the next call.
+            await anyio.to_thread.run_sync(int)
+            await _wait(folder)
+        case "fork" | "spawn":
+            with ProcessPoolExecutor(1, multiprocessing.get_context(how)) as pool:
+                await loop.run_in_executor(pool, int)
+                await _wait(folder)
+        case "command":
+            script = f"echo wait $PPID >> {folder}/log; until [ -e {folder}/gate ]; do sleep 0.01; done"
+            await asyncio.to_thread(os.system, script)
+        case "timeout":
+            async with asyncio.timeout(1):
+                note(folder, "wait")
+                await wait_until(folder / "disturb")
+                await asyncio.sleep(0.1)
+        case "decimal":
+            decimal.getcontext().prec += 1
+            await _wait(folder)
+    return decimal.getcontext().prec
+
+
+@task
 async def give_up(folder: Path, is_deliberate: bool = False) -> None:
     note(folder, "wait")
     await wait_until(folder / "give_up")
@@ -119,7 +152,16 @@ def _write_late(folder: Path) -> None:
     note(folder, "effect")
 
 
-async def _disturb(folder: Path, how: str) -> int:
+async def _write_later(folder: Path) -> None:
+    await wait_until(folder / "late")
+    note(folder, "effect")
+
+
+async def _decline() -> None:
+    raise PermanentError("Declined.")
+
+
+async def _disturb(folder: Path, how: str, fails: bool = False) -> int:
     note(folder, "disturb")
     await wait_until(folder / "disturb")
     match how:
@@ -136,6 +178,8 @@ async def _disturb(folder: Path, how: str) -> int:
             await asyncio.create_task(_exit())
         case "block":
             block_until(folder / "unblock")
+        case "block_once":
+            time.sleep(1.5)  # noqa: ASYNC251
         case "block_briefly":
             for _ in range(8):
                 time.sleep(0.15)  # noqa: ASYNC251
@@ -146,12 +190,22 @@ async def _disturb(folder: Path, how: str) -> int:
                     await asyncio.sleep(600)
         case "thread":
             await asyncio.to_thread(_write_late, folder)
+        case "anyio":
+            await anyio.to_thread.run_sync(_write_late, folder)
+        case "gather":
+            await asyncio.gather(_decline(), _write_later(folder))
         case "subprocess":
             child = await asyncio.create_subprocess_exec("sleep", "600", stdout=-3, stderr=-3)
             (folder / "pid").write_text(str(child.pid))
             await child.wait()
         case "leave_task":
             BACKGROUND.add(asyncio.create_task(asyncio.sleep(600)))
+        case "leave_timer":
+            asyncio.get_running_loop().call_later(600, note, folder, "effect")
+        case "leave_subprocess":
+            subprocess.Popen(["sleep", "600"])  # noqa: ASYNC220
+        case "leave_pool_call":
+            _create_thread_pool().apply_async(_write_late, (folder,))
         case "leave_thread":
             threading.Thread(target=_write_late, args=(folder,), daemon=True).start()
         case "leave_call":
@@ -164,6 +218,8 @@ async def _disturb(folder: Path, how: str) -> int:
             os.chdir(folder)
         case "environ":
             os.environ["TENANT"] = "mine"
+        case "seed":
+            random.seed(1)
         case "alarm":
             signal.alarm(600)
         case "redirect":
@@ -174,7 +230,15 @@ async def _disturb(folder: Path, how: str) -> int:
                 RETAINED.append(bytes(2**40))
         case "leak":
             RETAINED.append(b"x" * 2**26)
+    if fails:
+        await _decline()
     return os.getpid()
+
+
+@cache
+def _create_thread_pool() -> multiprocessing.pool.ThreadPool:
+    with ownership.disown():  # As if a start hook had created it.
+        return multiprocessing.pool.ThreadPool(1)
 
 
 async def _exit() -> None:
@@ -183,6 +247,7 @@ async def _exit() -> None:
 
 disturb = task(name="disturb", backoff=timedelta(0))(_disturb)
 disturb_briefly = task(name="disturb_briefly", timeout="1s")(_disturb)
+disturb_alone = task(name="disturb_alone", isolated=True)(_disturb)
 disturb_in_order = task(name="disturb_in_order", concurrency=1)(_disturb)
 
 
@@ -196,8 +261,13 @@ async def behave(how: str) -> int:
             os.environ["PATH"] = os.environ["PATH"]
         case "finishing_task":
             BACKGROUND.add(asyncio.create_task(asyncio.sleep(0.01)))
+        case "timer":
+            asyncio.get_running_loop().call_later(0.01, int)
+            asyncio.get_running_loop().call_later(600, int).cancel()
         case "thread":
             await asyncio.to_thread(time.sleep, 1.2)
+        case "command":
+            assert await asyncio.to_thread(os.system, "exit 3") == 3 << 8
         case "subprocess":
             await (await asyncio.create_subprocess_exec("true")).wait()
     return os.getpid()
