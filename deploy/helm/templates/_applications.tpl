@@ -67,7 +67,7 @@ Takes a dict of root, name and process.
 
 {{/* The variables in `env` that an application's worker reads. The others may be secret. Takes the chart's context. */}}
 {{- define "runlane.workerEnv" -}}
-{{- $settings := "RUNLANE_(WORK_(SLOTS|MEMORY_LIMIT_MB|AGING_INTERVAL_S)|DATABASE_POOL_SIZE|DRAIN_TIMEOUT_S|LOG_(FORMAT|LEVEL)|REDACTION)|PIPELINE_WORK_\\w+" -}}
+{{- $settings := "RUNLANE_(WORK_((ASYNC_)?SLOTS|MEMORY_LIMIT_MB|AGING_INTERVAL_S)|DATABASE_POOL_SIZE|DRAIN_TIMEOUT_S|LOG_(FORMAT|LEVEL)|REDACTION)|PIPELINE_WORK_\\w+" -}}
 {{- $env := dict -}}
 {{- range $name, $value := .Values.env -}}
 {{- $isRead := regexMatch (printf "^(%s|(HTTPS?|NO)_PROXY|OTEL_\\w+|TZ)$" $settings) (upper $name) -}}
