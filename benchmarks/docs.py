@@ -62,6 +62,7 @@ _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
     Section(README, "runs"): ("runs", runs.section),
     Section(SIZING_GUIDE, "runs"): ("runs", runs.projection),
     Section(README, "steady"): ("steady", steady.section),
+    Section(SIZING_GUIDE, "steady"): ("steady", steady.split),
     Section(README, "waiting"): ("waiting", waiting_tables.section),
     Section(SIZING_GUIDE, "waiting"): ("waiting", waiting_tables.worker_memory),
     Section(README, "idle"): ("bench", _idle),

@@ -23,6 +23,14 @@ SETTLE_S: Final = 10
 """The pause after the warm-up, during which Temporal's timers of the ended workflows still fire."""
 IDLE_S: Final = 30
 _COMPARED: Final = (System.REGISTRY, System.TEMPORAL)
+_SCALED: Final = {
+    "postgres": "PostgreSQL",
+    "temporal": "Temporal",
+    "core": "Core worker",
+    "lanes": "Lanes process",
+    "work": "Queue worker",
+    "api": "API",
+}
 _UNUSED_BY_TEMPORAL: Final = ("postgres", "valkey")
 
 
@@ -69,14 +77,15 @@ async def _warm_up(driver: _Driver) -> None:
         await driver.run_load(name, 1)
 
 
-def _get_cpu_ms(document: Document, load: str, system: System) -> float:
-    """Return the CPU per run, less what the idle system would have used in the same time."""
+def _get_cpu_ms(document: Document, load: str, system: System, process: str = "") -> float:
+    """Return the CPU per run of one process or of all, less what they would have used while idle."""
     cost = Cost(**document["steady"]["loads"][load][system])
     idle = Cost(**document["steady"]["idle"][system])
     processes = cost.cpu_s.keys() - (_UNUSED_BY_TEMPORAL if system is System.TEMPORAL else ())
+    processes &= {process} if process else processes
     load_s = sum(cost.cpu_s[name] for name in processes)
     idle_cores = sum(idle.cpu_s[name] for name in processes) / idle.seconds
-    return 1000 * (load_s - idle_cores * cost.seconds) / cost.jobs
+    return 1000 * max(0.0, load_s - idle_cores * cost.seconds) / cost.jobs
 
 
 def table(document: Document) -> str:
@@ -91,6 +100,19 @@ def table(document: Document) -> str:
     return markdown_table(header, rows)
 
 
+def split(document: Document) -> str:
+    """Return what each load costs the processes that an operator scales."""
+    rows = [
+        [
+            LOADS[name].label,
+            *(f"{_get_cpu_ms(document, name, System.REGISTRY, each):.0f} ms" for each in _SCALED),
+        ]
+        for name in document["steady"]["loads"]
+    ]
+    table = markdown_table(["CPU per run, without idle cost", *_SCALED.values()], rows)
+    return f"{table}\n\n{describe_origin(document)}"
+
+
 def headline(runs_document: Document, document: Document | None) -> str:
     """Return the table of quick runs, with a further row for each load if they have been measured."""
     if document is None:
@@ -100,7 +122,8 @@ def headline(runs_document: Document, document: Document | None) -> str:
         cells = {LABELS[system]: f"{_get_cpu_ms(document, name, system):.0f} ms" for system in _COMPARED}
         rows.append((LOADS[name].label, cells))
     note = (
-        " The last rows are the CPU per [run that waits](benchmarks/README.md#runs-that-wait), "
+        " The last rows are the CPU per [run that waits](benchmarks/README.md#runs-that-wait), without the "
+        "processes' idle cost, "
         f"measured at `{document['origin']['commit']}`."
     )
     return runs_headline(runs_document, rows, note)
