@@ -80,6 +80,7 @@ class AttemptRequest(BaseModel):
     kind: str
     payload: str
     attempt: int
+    timeout_s: float = 0
     scheduled_at: datetime | None = None
     traceparent: str | None = None
     has_typed_element: bool = False
@@ -168,6 +169,8 @@ class ProcessTraits(Payload):
 
     async_kinds: frozenset[str] = frozenset()
     isolated_kinds: frozenset[str] = frozenset()
+    process_wide_calls: dict[str, str] = Field(default_factory=dict)
+    """By async kind, a call in its source that would affect the other attempts of a shared process."""
     fork_obstacle: str = ""
     """Why processes cannot be forked after the application's import. Empty if they can."""
     random_states: tuple[str, ...] = ()

@@ -116,6 +116,7 @@ class BaseAttempt:
 
     def __init__(self, request: AttemptRequest, channel: Channel, loop: asyncio.AbstractEventLoop) -> None:
         self.is_stopped = False
+        self.timeout_s = request.timeout_s
         self._request = request
         self._channel = channel
         self._loop = loop
@@ -187,7 +188,7 @@ class BaseAttempt:
                 f"{handler.kind.name} runs only as a step. Start the workflow {handler.workflow} instead."
             )
             raise InvalidInput(detail, code="kind.step")
-        fields = self._request.model_dump(exclude=_ARGUMENT_FIELDS)
+        fields = self._request.model_dump(exclude={*_ARGUMENT_FIELDS, "timeout_s"})
         return HandlerContext(CurrentItem(**fields, payload=self._read_payload(handler)), self, effects)
 
     @staticmethod

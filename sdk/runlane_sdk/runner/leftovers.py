@@ -5,13 +5,16 @@ import resource
 import sys
 import sysconfig
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any, Final
 from weakref import WeakSet
 
 SETTLE_S: Final = 0.25  # Time for threads and tasks that are already finishing.
+PATIENT_SETTLE_S: Final = 3.0
+"""The time for them if they are worth waiting for, such as a request that nobody awaits."""
+_STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 _BACKGROUND_LIBRARIES: Final = ("opentelemetry.", "psycopg_pool.", "sentry_sdk.")
 """Their threads and tasks start on first use, serve the whole process and do none of an item's work."""
 
@@ -30,6 +33,11 @@ class Scheduled:
     def has_timers(self) -> bool:
         return not all(timer.cancelled() for timer in self.timers)
 
+    def find_patience(self, remaining_s: float) -> float:
+        """Return how long a successful attempt waits for its leftovers, if it has `remaining_s` left."""
+        has_work = self.has_timers or not all(task.done() for task in self.tasks)
+        return max(SETTLE_S, min(PATIENT_SETTLE_S, remaining_s / 2)) if has_work else SETTLE_S
+
     def cancel(self) -> bool:
         """Cancel everything that has not ended, and return whether there was anything."""
         tasks = [task for task in self.tasks if not task.done()]
@@ -45,17 +53,20 @@ class Scheduled:
 SCHEDULED: Final = ContextVar[Scheduled | None]("runlane_scheduled", default=None)
 
 
-def track_scheduling(loop: asyncio.AbstractEventLoop, modules: Iterable[str]) -> None:
+def is_application(module: str, path: str, modules: list[str]) -> bool:
+    """Return whether the `module` at `path` is part of the application with these `modules`, or a library."""
+    package = module.partition(".")[0]
+    if any(each.partition(".")[0] == package for each in modules):
+        return True
+    return not (package == "runlane_sdk" or "-packages/" in path or path.startswith(_STANDARD_LIBRARY))
+
+
+def track_scheduling(loop: asyncio.AbstractEventLoop, modules: list[str]) -> None:
     """Record in `SCHEDULED` what the application, which consists of `modules`, puts on the event loop."""
-    packages = {module.partition(".")[0] for module in modules}
-    standard_library = sysconfig.get_path("stdlib")
     create_task, call_at = loop.create_task, loop.call_at
 
-    def is_application(frame: FrameType) -> bool:
-        if (package := _read_package(frame)) in packages:
-            return True
-        path = frame.f_code.co_filename
-        return not (package == "runlane_sdk" or "-packages/" in path or path.startswith(standard_library))
+    def is_own(frame: FrameType) -> bool:
+        return is_application(_read_package(frame), frame.f_code.co_filename, modules)
 
     def create_tracked_task(*args: Any, **kwargs: Any) -> asyncio.Task[Any]:
         task = create_task(*args, **kwargs)
@@ -63,7 +74,7 @@ def track_scheduling(loop: asyncio.AbstractEventLoop, modules: Iterable[str]) ->
             caller = sys._getframe(1)
             while _read_package(caller) == "asyncio" and caller.f_back:  # Such as `asyncio.gather`.
                 caller = caller.f_back
-            if is_application(caller):
+            if is_own(caller):
                 scheduled.tasks.add(task)
         return task
 
@@ -71,7 +82,7 @@ def track_scheduling(loop: asyncio.AbstractEventLoop, modules: Iterable[str]) ->
         caller = sys._getframe(1)
         if caller.f_code.co_name == "call_later" and caller.f_back:
             caller = caller.f_back
-        if not ((scheduled := SCHEDULED.get()) and is_application(caller)):
+        if not ((scheduled := SCHEDULED.get()) and is_own(caller)):
             return call_at(when, callback, *args, **kwargs)
 
         def fire() -> None:

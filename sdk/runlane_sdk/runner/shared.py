@@ -57,8 +57,6 @@ _ARGUMENT_READERS: Final = 8
 _MIN_BLOCKED_S: Final = 0.1  # The same as asyncio's `slow_callback_duration`.
 _MAX_ORDINARY_CPU_S: Final = 0.25
 """A callback that computes for less than this, such as loading certificates, does not count as blocking."""
-_PATIENT_SETTLE_S: Final = 3.0
-"""How long to wait for an attempt's leftovers if replacing the process would interrupt other attempts."""
 
 
 class SharedProcess:
@@ -345,10 +343,7 @@ class _SharedAttempt(BaseAttempt):
         if has_failed and waited_s >= leftovers.SETTLE_S:  # For example, the other calls of a `gather`.
             self._has_cancelled_leftovers |= self.belongings.scheduled.cancel()
         leftover = self._find_leftover()
-        must_end = self._is_exclusive or has_failed
-        has_neighbours = len(self._process.attempts) > 1
-        patience_s = _PATIENT_SETTLE_S if must_end and has_neighbours else leftovers.SETTLE_S
-        if leftover and waited_s < (max(patience_s, 2 * leftovers.SETTLE_S) if has_failed else patience_s):
+        if leftover and waited_s < self._find_patience(waited_s, has_failed=has_failed):
             delay_s = min(max(waited_s, 0.001), 0.1)
             self._loop.call_later(delay_s, self._settle, None, waited_s + delay_s)
             return
@@ -363,6 +358,14 @@ class _SharedAttempt(BaseAttempt):
         # Pooled connections keep the context variables of the attempt that opened them.
         self._result = self._context = self._main = None
         self.belongings = Belongings()
+
+    def _find_patience(self, waited_s: float, *, has_failed: bool) -> float:
+        if (has_failed or self._is_exclusive) and len(self._process.attempts) > 1:
+            return leftovers.PATIENT_SETTLE_S  # Replacing the process would interrupt the others.
+        if has_failed:
+            return 2 * leftovers.SETTLE_S  # Half of it comes after the cancellation.
+        ran_s = time.monotonic() - self._started_at - waited_s
+        return self.belongings.scheduled.find_patience(self.timeout_s - ran_s)
 
     def _find_leftover(self) -> str:
         belongings = self.belongings

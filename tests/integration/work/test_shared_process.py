@@ -396,6 +396,28 @@ async def test_call_that_would_change_the_process_moves_its_function(app: App, h
     assert "affects the whole process" in app.isolated["disturb"]
 
 
+async def test_function_whose_source_would_change_the_process_runs_once_and_alone(app: App) -> None:
+    async with app.worker():
+        await app.start("wait")
+        assert await app.outcomes(await app.add("change_process")) == ["done"]
+    assert len(app.pids("effect")) == 1
+    assert app.pids("effect") != app.pids()
+
+
+@pytest.mark.parametrize("kind", ["disturb", "disturb_alone"])
+async def test_short_task_that_nobody_awaits_ends_before_the_success(app: App, kind: str) -> None:
+    async with app.worker():
+        await app.result(await app.disturb("forget", kind))
+        assert (len(app.pids("effect")), app.isolated) == (1, {})
+
+
+async def test_memory_error_names_the_limit(app: App) -> None:
+    async with app.worker():
+        item = await app.disturb("allocate", "disturb_alone")
+        await until(lambda: app.runner.pool.fetchval(ENDED, [item]))
+    assert "RUNLANE_WORK_MEMORY_LIMIT_MB is 2048" in (await app.runner.details(item))["last_error"]
+
+
 async def test_memory_error_is_repeated_alone(app: App) -> None:
     async with app.worker():
         assert await app.outcomes(await app.disturb("allocate")) == ["released", "done"]

@@ -10,6 +10,7 @@ import decimal
 import io
 import logging
 import multiprocessing.pool
+import operator
 import os
 import random
 import signal
@@ -157,6 +158,33 @@ async def _write_later(folder: Path) -> None:
     note(folder, "effect")
 
 
+async def _write_soon(folder: Path) -> None:
+    await asyncio.sleep(0.6)
+    note(folder, "effect")
+
+
+def _change_process(folder: Path, how: str) -> None:
+    match how:
+        case "chdir":
+            os.chdir(folder)
+        case "environ":
+            os.environ["TENANT"] = "mine"
+        case "seed":
+            random.seed(1)
+        case "alarm":
+            signal.alarm(600)
+        case "redirect":
+            with contextlib.redirect_stdout(io.StringIO()):
+                pass
+
+
+@task
+async def change_process(folder: Path) -> int:
+    note(folder, "effect")
+    await asyncio.to_thread(_change_process, folder, "chdir")
+    return os.getpid()
+
+
 async def _decline() -> None:
     raise PermanentError("Declined.")
 
@@ -214,17 +242,10 @@ async def _disturb(folder: Path, how: str, fails: bool = False) -> int:
             os.system("sleep 600 &")  # noqa: ASYNC221, S605
         case "leave_process":
             multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,)).start()
-        case "chdir":
-            os.chdir(folder)
-        case "environ":
-            os.environ["TENANT"] = "mine"
-        case "seed":
-            random.seed(1)
-        case "alarm":
-            signal.alarm(600)
-        case "redirect":
-            with contextlib.redirect_stdout(io.StringIO()):
-                await asyncio.sleep(0)
+        case "chdir" | "environ" | "seed" | "alarm" | "redirect":
+            globals()["_change_process"](folder, how)  # The source does not show this call.
+        case "forget":
+            BACKGROUND.add(asyncio.create_task(_write_soon(folder)))
         case "allocate":
             if current_context().item.attempt == 1:
                 RETAINED.append(bytes(2**40))
@@ -247,7 +268,7 @@ async def _exit() -> None:
 
 disturb = task(name="disturb", backoff=timedelta(0))(_disturb)
 disturb_briefly = task(name="disturb_briefly", timeout="1s")(_disturb)
-disturb_alone = task(name="disturb_alone", isolated=True)(_disturb)
+disturb_alone = task(name="disturb_alone", isolated=True, timeout="4s")(_disturb)
 disturb_in_order = task(name="disturb_in_order", concurrency=1)(_disturb)
 
 
@@ -258,7 +279,7 @@ async def behave(how: str) -> int:
         case "import":
             import slow_module  # type: ignore[import-not-found]  # noqa: F401
         case "same_environ":
-            os.environ["PATH"] = os.environ["PATH"]
+            operator.setitem(os.environ, "PATH", os.environ["PATH"])
         case "finishing_task":
             BACKGROUND.add(asyncio.create_task(asyncio.sleep(0.01)))
         case "timer":
