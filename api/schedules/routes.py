@@ -10,14 +10,22 @@ from api.dependencies import Access, IdempotencyKey, Paging, ReadRuns, WriteRuns
 from api.etags import IfMatch, etag, parse_if_match
 from api.problems import problems
 from api.routers import create_router
-from api.schedules.schemas import NewSchedule, PausedSchedule, Schedule, ScheduleQuery, ScheduleUpdate
+from api.schedules.schemas import (
+    BackfillCancelled,
+    BackfillRange,
+    NewSchedule,
+    PausedSchedule,
+    Schedule,
+    ScheduleQuery,
+    ScheduleUpdate,
+)
 from api.schemas import ReasonQuery, ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.core.read_models import from_json, to_json
 from runlane.db.idempotency import StoredResponse, run_once
 from runlane.db.pagination import Page
 from runlane.inventory.scopes import name_scope
-from runlane.registry.automation import firings, schedules
+from runlane.registry.automation import backfills, firings, schedules
 from runlane.registry.automation.firings import ScheduleFiring
 
 router = create_router("schedules")
@@ -101,6 +109,31 @@ async def trigger_schedule(
         conn, idempotent_request(access, f"{ROUTE}/{schedule_id}/run", key, request), trigger
     )
     return from_json(ScheduleFiring, stored.response)
+
+
+@router.post("/schedules/{schedule_id}/backfill", status_code=202, responses=problems(NotFound))
+async def backfill_schedule(
+    access: WriteRuns, schedule_id: ScheduleId, body: BackfillRange
+) -> backfills.Backfill:
+    """Start a run for each past scheduled time in a range that has none, one after the other. Safe to repeat.
+
+    The schedule's firings show the progress.
+    """
+    audit = access.audit_context(body.reason)
+    return await backfills.request_backfill(
+        access.conn, access.workspace_id, schedule_id, body.start, body.end, audit
+    )
+
+
+@router.delete("/schedules/{schedule_id}/backfill", responses=problems(NotFound))
+async def cancel_backfill(
+    access: WriteRuns, schedule_id: ScheduleId, reason: ReasonQuery = None
+) -> BackfillCancelled:
+    """Skip the times that are still waiting in a backfill. A run that has started continues."""
+    audit = access.audit_context(reason)
+    return BackfillCancelled(
+        skipped=await backfills.cancel_backfill(access.conn, access.workspace_id, schedule_id, audit)
+    )
 
 
 @router.get("/schedules/{schedule_id}/firings", responses=problems(NotFound))

@@ -1,10 +1,10 @@
 """Request and response models for schedules."""
 
-from datetime import datetime
+from datetime import date, datetime
 from typing import Annotated, Final
 from uuid import UUID
 
-from pydantic import Field, StringConstraints
+from pydantic import Field, PlainValidator, StringConstraints
 
 from api.dependencies import PageQuery
 from api.runs.schemas import ByChange, Exclusions, MaxAgeDays, NewRun, RunKey, RunOptions, RunRate, RunTimeout
@@ -12,6 +12,7 @@ from api.schemas import (
     DefinitionRef,
     JsonObject,
     Printable,
+    ReasonRequest,
     RequestModel,
     ResponseModel,
     RunInput,
@@ -192,3 +193,26 @@ class PausedSchedule(Schedule):
     """The result of pausing a schedule."""
 
     continues: str = Field(description="The work that this pause does not stop, in words.")
+
+
+def _parse_bound(value: object) -> object:
+    """Keep a time at midnight from being read as a whole day."""
+    if not isinstance(value, str):
+        raise ValueError("Use a date such as 2027-01-31, or a time such as 2027-01-31T02:00:00Z")  # noqa: TRY004
+    return date.fromisoformat(value) if len(value) <= len("YYYY-MM-DD") else datetime.fromisoformat(value)
+
+
+_Bound = Annotated[datetime | date, PlainValidator(_parse_bound, json_schema_input_type=str)]
+
+
+class BackfillRange(ReasonRequest):
+    """A range of times, including both ends. A date stands for a whole day in the schedule's time zone."""
+
+    start: _Bound
+    end: _Bound
+
+
+class BackfillCancelled(ResponseModel):
+    """The result of cancelling a backfill."""
+
+    skipped: int = Field(description="The number of times that were still waiting.")

@@ -1,7 +1,8 @@
 """The background task that starts runs in response to events, and fails those that exceed their timeout.
 
 Both are stored as commands. A command waits while its workspace has too many open runs, and is retried after
-an unexpected error. The task also starts and follows the retests of `retest` steps.
+an unexpected error. The task also starts and follows the retests of `retest` steps, and wakes what has been
+waiting for the end of another run: queued runs, children with a key, and backfills.
 """
 
 import asyncio
@@ -16,7 +17,8 @@ from runlane.db import commands
 from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Connection, Pool
 from runlane.db.parking import describe_error, is_outage
-from runlane.registry.automation import event_runs, timeouts, triggers
+from runlane.registry.automation import backfills, event_runs, timeouts, triggers
+from runlane.registry.runs import child_keys, concurrency
 from runlane.registry.scans import retest_steps
 
 log = structlog.get_logger(__name__)
@@ -26,6 +28,7 @@ MAX_BACKOFF_S: Final = 60.0
 POLL_INTERVAL: Final = timedelta(seconds=1)
 
 _HAS_WORK: Final = f"""SELECT EXISTS (SELECT FROM pending_triggers) OR {retest_steps.HAS_STEPS}
+  OR {concurrency.HAS_QUEUED_RUNS} OR {child_keys.HAS_WAITING_JOBS} OR {backfills.HAS_WAITING_TIMES}
   OR EXISTS (SELECT FROM commands WHERE done_at IS NULL AND due_at <= statement_timestamp())"""  # noqa: S608
 
 _HANDLERS: Final = {
@@ -49,6 +52,9 @@ async def start_triggered(pool: Pool) -> int:
     # Starting a run takes many queries, so this is not left to the relay that sends commands to Temporal.
     async with pool.acquire() as conn:
         await retest_steps.advance_steps(conn)
+        await concurrency.nudge_due_runs(conn)
+        await child_keys.release_jobs(conn)
+        await backfills.start_due_runs(conn)
         await triggers.create_trigger_commands(conn)
         await event_runs.create_commands(conn)
         for processed in range(BATCH_SIZE):

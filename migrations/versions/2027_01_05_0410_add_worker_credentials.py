@@ -146,7 +146,10 @@ _RULES: list[tuple[str, str, dict[str, str]]] = [
     (
         "pending_triggers",
         "INSERT (workspace_id, definition_id, hops, event, event_id, input, supplied_by)",
-        {"INSERT": f"{_IS_OWN} AND event ^@ 'emitted:' AND hops > 0 AND jsonb_typeof(input) = 'object'"},
+        {
+            "INSERT": f"""{_IS_OWN} AND (event ^@ 'emitted:' OR event = 'follow_up') AND hops > 0
+              AND jsonb_typeof(input) = 'object'"""
+        },
     ),
     (
         "work_kinds",

@@ -133,6 +133,8 @@ def describe_summary(run: Json, *, is_detailed: bool = False) -> Iterator[str]:
         yield f"warning: {summary['warning']}"
     if run.get("owed_undos") or run.get("unknown_pivots"):
         yield from _describe_loose_ends(run)
+    if child_id := run.get("unsettled_child_id"):
+        yield f"warning: A child workflow needs a decision. See `runlane run show {child_id}`."
 
 
 def _describe_loose_ends(run: Json) -> Iterator[str]:

@@ -56,6 +56,9 @@ _OPTIONS: Final = {
     "owes_undo": Annotated[
         bool | None, typer.Option("--owes-undo", help="Only runs with a pending compensation.")
     ],
+    "has_unread": Annotated[
+        bool | None, typer.Option("--has-unread", help="Only loops that ended without reading all signals.")
+    ],
     "since": Since,
     "until": Until,
 }

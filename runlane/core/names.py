@@ -103,6 +103,9 @@ RunKind = Literal["workflow", "scan", "import"]
 """The kind of a run in the API. The database, events and Temporal keep the names below."""
 SCAN_KIND: Final = "workflow"
 """The stored kind of a run that has a scan step."""
+FOLLOW_UP: Final = "follow_up"
+"""In `pending_triggers`, the event of a run that a task has asked for by its workflow's name."""
+
 TASKS_KIND: Final = "tasks"
 """The stored kind of a run that has no scan step."""
 IMPORT_KIND: Final = "import"

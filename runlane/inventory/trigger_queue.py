@@ -13,7 +13,7 @@ from uuid import UUID
 
 from runlane.bridge.events import Envelope
 from runlane.bridge.events.digests import ANNOUNCEMENTS, minimums_met_sql
-from runlane.core.names import IMPORT_KIND, event_id, target_subject
+from runlane.core.names import FOLLOW_UP, IMPORT_KIND, event_id, target_subject
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
@@ -54,7 +54,8 @@ def is_held_event_sql(event: str) -> str:
     """Build the condition that a release has removed the workflow or trigger of a queued event."""
     return f"""EXISTS (
   SELECT FROM workflow_definitions own
-  WHERE own.id = {event}.definition_id AND own.release IS NOT NULL AND NOT EXISTS (
+  WHERE own.id = {event}.definition_id AND own.release IS NOT NULL
+    AND NOT ({event}.event = '{FOLLOW_UP}' AND own.deleted_at IS NULL) AND NOT EXISTS (
     SELECT FROM {triggers_sql("own")} each (entry, rule)
     WHERE own.deleted_at IS NULL AND {event_types_sql("each.entry")} ? {event}.event))"""
 

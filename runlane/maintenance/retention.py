@@ -204,7 +204,11 @@ def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
         PruneRule("operations", older("finished_at", periods.jobs_days)),
         PruneRule("run_operations", older("finished_at", periods.jobs_days)),
         PruneRule("pauses", older("resumed_at", periods.jobs_days)),
-        PruneRule("schedule_firings", f"{older('due_at', periods.jobs_days)} AND r.outcome <> 'buffered'"),
+        PruneRule(
+            "schedule_firings",
+            f"{older('due_at', periods.jobs_days)} AND r.outcome <> 'buffered' "
+            f"AND (NOT r.is_backfill OR {older('recorded_at', periods.jobs_days)})",
+        ),
         PruneRule("service_checks", older("tried_at", max(periods.jobs_days, MAX_AGE_DAYS))),
         PruneRule("run_shards", older("closed_at", periods.jobs_days)),
         PruneRule("idempotency_keys", older("created_at", 1)),

@@ -1,4 +1,7 @@
-"""Publishing of an application's own events, which come from a task's `emit` or from `POST /v1/events`."""
+"""Publishing of an application's own events, which come from a task's `emit` or from `POST /v1/events`.
+
+A task's follow-up that starts a workflow waits in the same queue as the runs of those events.
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -10,6 +13,7 @@ from runlane.bridge.events.filters import EventFacts
 from runlane.bridge.events.payloads.automation import TriggerStopped
 from runlane.bridge.events.payloads.work import ApplicationEmitted
 from runlane.core.errors import Invalid
+from runlane.core.names import FOLLOW_UP
 from runlane.db.connection import Connection, encode_json
 from runlane.work import triggers
 from runlane.work.chains import HOP_LIMIT, MAX_EVENT_HOPS, NEW_CHAIN, Chain, list_suppliers, report_stop
@@ -26,6 +30,40 @@ JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND 
        OR d.body -> 'on' @> jsonb_build_array(jsonb_build_object('types', jsonb_build_array(e.name))))
 ORDER BY e.ordinal
 """
+
+# A workflow that a release has removed keeps its follow-ups, as it keeps its events.
+_FIND_WORKFLOWS: Final = """
+SELECT DISTINCT ON (name) name, id FROM workflow_definitions
+WHERE workspace_id = $1 AND name = ANY ($2::text[]) AND (deleted_at IS NULL OR release IS NOT NULL)
+ORDER BY name, deleted_at DESC NULLS FIRST
+"""
+_QUEUE_FOLLOW_UPS: Final = f"""
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, input, supplied_by)
+SELECT $1, f.definition_id, $4, '{FOLLOW_UP}', f.start::jsonb, $5::text[]
+FROM unnest($2::uuid[], $3::text[]) WITH ORDINALITY AS f (definition_id, start, ordinal) ORDER BY f.ordinal
+"""  # noqa: S608
+
+
+async def queue_runs(
+    conn: Connection, workspace_id: UUID, starts: Sequence[tuple[str, object]], emitter: Chain
+) -> None:
+    """Queue a run for each workflow's name and `RunStart`, or raise `definition.unknown`."""
+    names = {name for name, _ in starts}
+    found = {row["name"]: row["id"] for row in await conn.fetch(_FIND_WORKFLOWS, workspace_id, list(names))}
+    if unknown := names - found.keys():
+        detail = (
+            f"The follow-up workflow {min(unknown)!r} is not registered in this workspace. Import its module "
+            "in a worker of the workspace."
+        )
+        raise Invalid(detail, code="definition.unknown")
+    await conn.execute(
+        _QUEUE_FOLLOW_UPS,
+        workspace_id,
+        [found[name] for name, _ in starts],
+        [keep_floats(encode_json(start)) for _, start in starts],
+        emitter.hops + 1,
+        await list_suppliers(conn, workspace_id, emitter),
+    )
 
 
 async def publish(

@@ -35,6 +35,7 @@ _COUNTER_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,63}")
 MAX_WRITES: Final = 10_000
 MAX_EVENTS: Final = 100
 MAX_EVENT_BYTES: Final = 16 * 1024
+MAX_RUN_STARTS: Final = 1_000
 
 
 REPEATED_DEPENDENCY: Final = (
@@ -127,6 +128,15 @@ class FollowUp:
     traceparent: str | None = field(default_factory=current_traceparent)
 
 
+class RunStart(BaseModel, frozen=True):
+    """What a follow-up gives the run of a workflow. The fields are those of `POST /v1/runs`."""
+
+    input: dict[str, Any]
+    input_snapshot: str | None = None
+    is_input_validated: bool = False
+    scope: dict[str, Any] = {}
+
+
 def encode_event(name: str, data: Fields) -> str:
     """Return an event's data as JSON. Raise `InvalidInput` (`work.event`) if the event is not valid."""
     if not re.fullmatch(EVENT_NAME, name):
@@ -162,6 +172,8 @@ class AttemptEffects:
 
     writes: list[tuple[str, str]] = field(default_factory=list)
     events: list[tuple[str, str]] = field(default_factory=list)
+    run_starts: list[tuple[str, str]] = field(default_factory=list)
+    """The workflows to start, each with the JSON of its `RunStart`."""
     _write_bytes: int = 0
     _usage: dict[str, float] = field(default_factory=dict)
     _follow_ups: list[FollowUp] = field(default_factory=list)
@@ -250,6 +262,19 @@ class AttemptEffects:
                 f"A task can emit at most {MAX_EVENTS} events in one attempt.", code="work.event"
             )
         self.events.append((name, encode_event(name, data)))
+
+    def start_run(self, workflow: str, start: RunStart) -> None:
+        """Buffer the start of a run. Raises `InvalidInput` (`work.follow_up`) if that exceeds a limit."""
+        text = start.model_dump_json(exclude_defaults=True)
+        size = self._bytes + len(text.encode())
+        if len(self.run_starts) >= MAX_RUN_STARTS or size > MAX_FOLLOW_UP_BYTES:
+            detail = (
+                f"An attempt can start at most {MAX_RUN_STARTS} workflows, whose inputs must fit in "
+                f"{MAX_FOLLOW_UP_BYTES} bytes. To start more, use child workflows."
+            )
+            raise InvalidInput(detail, code="work.follow_up")
+        self._bytes = size
+        self.run_starts.append((workflow, text))
 
     def _follow_up_errors(
         self, size: int, after: Sequence[FollowUp | UUID], options: FollowUpOptions

@@ -78,6 +78,8 @@ class Run(Resource):
     """The compensations that are on hold because the run reached an irreversible step (pivot)."""
     unknown_pivots: list[str] = []
     """The pivots that may or may not have taken effect."""
+    unsettled_child_id: UUID | None = None
+    """A descendant with a pending compensation or an unknown pivot, which you resolve on that run."""
     cancellation: str | None = None
     """`pending` while a cancellation or timeout waits for running tasks; `too_late` if the run continued."""
     parent_id: UUID | None = None
@@ -91,6 +93,8 @@ class Run(Resource):
     """The runs before and after it in the chain."""
     unread_values: dict[str, int] = {}
     """For a repeating workflow, the number of queued signals for each `receive` step."""
+    scheduled_at: datetime | None = None
+    """The scheduled time that its steps see."""
     created_at: datetime
     closed_at: datetime | None
     thinned_at: datetime | None = None

@@ -131,6 +131,16 @@ def get_step_id(step: StepRef[object] | str, workflow: str | None) -> str:
     return step.step_id
 
 
+def dump_signal(step: ReceiveRef[T] | str, value: T) -> dict[str, object]:
+    """Return the `value` of a request that sends a signal, and its `snapshot` if it needs one."""
+    if isinstance(step, str):
+        plain = dump_undeclared(value, "value")
+        snapshot = take_snapshot(value) if isinstance(plain, dict | list) or plain != value else None
+    else:
+        plain, snapshot = ValueType(step.result_type).dump_sent(value)
+    return {"value": plain, "snapshot": snapshot} if snapshot else {"value": plain}
+
+
 @dataclass(frozen=True)
 class RunHandle:
     """A handle for monitoring and controlling a workflow run.
@@ -256,8 +266,11 @@ class RunHandle:
     ) -> None:
         """Mark a pending compensation as resolved, or record the unknown outcome of a pivot.
 
+        To correct a recorded result before a rerun has used it, record it again.
+
         Args:
-            step: The compensation or the pivot, in a finished run.
+            step: The compensation or the pivot, in a finished run. For a `receive` step of a loop, this
+                discards its unread signals.
             reason: Why nothing is left to compensate, or what you have found out.
             took_effect: For a pivot, whether it has had its effect.
             result: If it has, the value that later steps get from it.
@@ -266,6 +279,7 @@ class RunHandle:
         Raises:
             ApiError: The step has nothing to settle (`step.not_owed`, `step.outcome_known`), or a pivot needs
                 `took_effect` or `job` (`step.outcome`).
+            ApiError: `result` has the wrong type (`step.value`), or the step is a child (`step.is_child`).
         """
         body = {
             "reason": reason,
@@ -297,12 +311,7 @@ class RunHandle:
             ApiError: The workflow repeats, and `key` is missing (`step.key`) or 1,000 signals are unread
                 (`step.queue_full`).
         """
-        if isinstance(step, str):
-            plain = dump_undeclared(value, "value")
-            snapshot = take_snapshot(value) if isinstance(plain, dict | list) or plain != value else None
-        else:
-            plain, snapshot = ValueType(step.result_type).dump_sent(value)
-        body = {"value": plain, "snapshot": snapshot} if snapshot else {"value": plain}
+        body = dump_signal(step, value)
         if key is not None:
             body["key"] = key
         self.client.post(self._path(step, "send"), body, idempotent=True)

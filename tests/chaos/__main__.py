@@ -21,6 +21,7 @@ from tests.chaos import (
     partition_run,
     recovery_run,
     replicas_run,
+    shop_run,
     work_run,
 )
 from tests.chaos.bus_run import BusOutcome, BusPlan, open_bus_run
@@ -152,6 +153,12 @@ def _run_partitions() -> bool:
         return asyncio.run(partition_run.run_partitions(Path(folder), partial(print, flush=True)))
 
 
+def _run_shops(seed: int) -> bool:
+    configure("console", "error")
+    with tempfile.TemporaryDirectory(prefix="runlane-shops-", ignore_cleanup_errors=True) as folder:
+        return asyncio.run(shop_run.run_shops(Path(folder), seed, partial(print, flush=True)))
+
+
 def _run_neighbours() -> int:
     configure("console", "error")
     with tempfile.TemporaryDirectory(prefix="runlane-neighbours-", ignore_cleanup_errors=True) as folder:
@@ -198,6 +205,7 @@ def main() -> int:
         "--recovery", nargs="*", choices=recovery_run.FAILURES, help="run only the partial failures, or some"
     )
     parser.add_argument("--partitions", action="store_true", help="only cut workers off from the database")
+    parser.add_argument("--shops", action="store_true", help="only run workflows that wait for each other")
     parser.add_argument("--neighbours", action="store_true", help="run a hostile workspace beside another")
     parser.add_argument(
         "--replicas",
@@ -213,6 +221,8 @@ def main() -> int:
         return 0 if _run_recovery(arguments.recovery or recovery_run.FAILURES) else 1
     if arguments.partitions:
         return 0 if _run_partitions() else 1
+    if arguments.shops:
+        return 0 if _run_shops(arguments.seed) else 1
     if arguments.neighbours:
         return _run_neighbours()
     if arguments.replicas:
@@ -231,7 +241,7 @@ def main() -> int:
     ]
     print(ledger.summarize(ledger_path))
     if not (arguments.bus or arguments.kills or arguments.temporal_cluster):
-        passed += [_run_recovery(recovery_run.FAILURES), _run_partitions()]
+        passed += [_run_recovery(recovery_run.FAILURES), _run_partitions(), _run_shops(arguments.seed)]
     return 0 if all(passed) else 1
 
 

@@ -3,7 +3,8 @@
 from datetime import timedelta
 from typing import Any, Final
 
-from runlane_sdk import Skip, current_step, task
+from runlane_sdk import Skip, current_context, current_step, task
+from runlane_sdk.effects import RunStart
 from tests.chaos.saga_tasks import call_server
 
 PARTS: Final = 3
@@ -40,6 +41,22 @@ def ship_value(value: str) -> dict[str, Any] | None:
     given: dict[str, Any] = dict(current_step().input)
     call_server("/ship", value, given["family"])
     return given | {"part": given["part"] + 1} if given["part"] < PARTS else None
+
+
+@task(name="chaos.refund_payment", max_attempts=20, backoff=_BACKOFF)
+def refund_payment(result: str) -> None:
+    """Refund the charge of a child, which has returned its idempotency key."""
+    call_server("/refund", "all", current_step().input["family"], key=result)
+
+
+@task(name="chaos.ask_for_checkout", max_attempts=20, backoff=_BACKOFF)
+async def ask_for_checkout() -> None:
+    current_context().start_run("checkout", RunStart(input=dict(current_step().input)))
+
+
+@task(name="chaos.sum_up", max_attempts=20, backoff=_BACKOFF)
+def sum_up() -> str:
+    return str(current_step().scheduled_at)
 
 
 def _call(path: str) -> str:

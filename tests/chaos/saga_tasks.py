@@ -135,10 +135,10 @@ def _refund(line: str, order: str) -> None:
     call_server("/refund", line, order)
 
 
-def call_server(path: str, line: str, order: str) -> str:
+def call_server(path: str, line: str, order: str, key: str = "") -> str:
     step = current_step()
     entry = {
-        "key": step.idempotency_key,
+        "key": key or step.idempotency_key,
         "order": order,
         "line": line,
         "run_id": step.run_id,

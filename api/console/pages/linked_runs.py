@@ -46,6 +46,12 @@ async def load_parent(context: Context, run: Run) -> Notice | None:
     return None
 
 
+def link_unsettled_child(run: RunDetail) -> Notice | None:
+    if not run.unsettled_child_id:
+        return None
+    return Notice(Link("A child workflow needs a decision. Open its run.", f"/runs/{run.unsettled_child_id}"))
+
+
 async def load_repetitions(context: Context, run: Run) -> Table | None:
     """List the runs of a chain around this run, each with the result of its repeating step."""
     if not run.chain_id:
@@ -108,6 +114,8 @@ async def load_unread_values(context: Context, run: RunDetail) -> Table | None:
         Column("Sent", "created_at", "xs"),
     ]
     note = "Each run receives the oldest value of each step."
+    if run.closed_at:
+        note = "Select their step to discard them, or its undo to compensate them."
     if total > len(values):
         note += f" These are the first {len(values)} of {total:,}."
     return Table(values, columns, title="Unread values", note=note)

@@ -190,6 +190,7 @@ async def _count_reasons(context: Context) -> list[_Reason]:
     failed = {"status": "failed", "since": to_parameter(get_recent_start()), "was_rerun": "false"}
     return [
         _Reason("with an owed undo", counts.owing_undo, {"owes_undo": "true"}),
+        _Reason("with unread signals", counts.with_unread, {"has_unread": "true"}),
         _Reason(
             "waiting for approval", counts.awaiting_approval, {"waits_for": "approval", "sort": "created_at"}
         ),
@@ -207,12 +208,13 @@ async def _load_run_figures(context: Context, reasons: Sequence[_Reason]) -> Row
         or await has_match(*args, RunFilter(kind="workflow", status=is_open))
     ):
         return None
-    owing, *others = reasons
+    # Most workspaces never have these two, so they get a tile only while they do.
+    shown = [*(each for each in reasons[:2] if each.count), *reasons[2:]]
     tiles = [
         Stat(
             "Open runs", await count_runs(*args, RunFilter(status=is_open)), "/runs?status=accepted,running"
         ),
-        *(Stat(sentence(each.text), each.count, each.path) for each in (reasons if owing.count else others)),
+        *(Stat(sentence(each.text), each.count, each.path) for each in shown),
     ]
     return Row([Stats(tiles), await load_recent_chart(context)])
 

@@ -268,7 +268,8 @@ async def _put_exact_key_first(
 async def _load_filters(
     context: Context, asked: RunFilter, workflows: Sequence[str], *, has_scans: bool
 ) -> Filters:
-    names = ["search", "workflow", "waits_for", "since", "until", "status", "started_by", "owes_undo"]
+    names = ["search", "workflow", "waits_for", "since", "until", "status", "started_by"]
+    names += ["owes_undo", "has_unread"]
     filters = Filters(
         RunQuery,
         [*names, "kind", *ScopeParams.model_fields] if has_scans else names,

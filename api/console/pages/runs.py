@@ -31,7 +31,13 @@ from api.console.components import (
 from api.console.formatting import as_text, duration, humanize, plural, precise_duration, sentence
 from api.console.forms import REASON, Done, Field, Form, scope_fields, validate
 from api.console.graph_layout import lay_out, link_step
-from api.console.pages.linked_runs import load_children, load_parent, load_repetitions, load_unread_values
+from api.console.pages.linked_runs import (
+    link_unsettled_child,
+    load_children,
+    load_parent,
+    load_repetitions,
+    load_unread_values,
+)
 from api.console.pages.run_list import format_run_duration, get_run_status
 from api.console.pages.scan_form import INPUT, NO_REUSE, build_start_form
 from api.console.pages.steps import (
@@ -133,6 +139,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
     # Blocks whose height changes come last, so that live updates do not move the others.
     blocks: list[Block | None] = [
         await load_parent(context, run),
+        link_unsettled_child(run),
         problem,
         *await _summarize(context, run, outcome, exposures),
         replace(lay_out(run.steps, run_id, repeating_step), selected=step.step_id if step else None),
@@ -456,6 +463,10 @@ async def run_undo(context: Context, run_id: UUID, step_id: str) -> Form:
         )
 
     text = f"Run the undo {step_id} of “{run.name}”? Check first that its step has had an effect."
+    if step_id not in run.owed_undos:
+        text = (
+            f"Run the undo {step_id} of “{run.name}” for each unread signal? No run can read them afterwards."
+        )
     if step_id in run.held_undos:
         text = (
             f"Compensate “{run.name}”, although it has passed a pivot? This runs {', '.join(run.owed_undos)}."

@@ -46,7 +46,7 @@ from runlane.registry.inspection.timeline import load_timeline
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, WorkflowTool
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, Condition, WorkflowTool
 
 _MAX_RESULT_CHARS: Final = 120
 
@@ -173,6 +173,12 @@ def _list_step_actions(context: Context, run: RunDetail, step: Step) -> list[str
         verbs.append("retry")
     if run.closed_at and step.step_id in run.owed_undos:
         verbs += ["settle", "undo"]
+    is_last = run.closed_at and not (run.next_id or run.successor_id)
+    if is_last and step.step_id in run.unread_values:
+        verbs.append("discard")
+    is_value_undo = step.condition is Condition.UNDO and step.needs[0] in run.unread_values
+    if is_last and is_value_undo and not (run.owed_undos or step.settlement):
+        verbs.append("undo")
     if step.step_id in run.unknown_pivots:
         verbs.append("record")
     return [f"{link_step(run.id, step.step_id).path}/{verb}" for verb in verbs]
@@ -335,6 +341,18 @@ async def settle_undo(context: Context, run_id: UUID, step_id: str) -> Form:
     return Form(
         text, submit, model=SettleStep, fields=[Field("reason", help="Why nothing is left to take back.")]
     )
+
+
+@action("/runs/{run_id:uuid}/steps/{step_id}/discard", Permission.WORK_ITEMS_WRITE, "Discard unread signals")
+async def discard_unread(context: Context, run_id: UUID, step_id: str) -> Form:
+    await _get_step(context, run_id, step_id)
+
+    async def submit(body: SettleStep) -> Done:
+        await rest.settle_step(context.access, run_id, step_id, body)
+        return Done("Unread signals discarded.", f"/runs/{run_id}")
+
+    text = f"Discard the signals for {step_id} that no run has read? They will not be compensated."
+    return Form(text, submit, model=SettleStep, fields=[Field("reason", help="Why nobody needs them.")])
 
 
 class _RecordedOutcome(BaseModel):

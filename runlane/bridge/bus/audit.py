@@ -101,6 +101,7 @@ class AuditAction(StrEnum):
     SECRET = "secret.set"  # noqa: S105  # not a credential
     SECRET_REMOVE = "secret.remove"  # noqa: S105  # not a credential
     SCHEDULE_RUN = "schedule.run"
+    SCHEDULE_BACKFILL = "schedule.backfill"
     SESSION_END = "session.end"
     SOURCE = "source.save"
     SOURCE_REMOVE = "source.remove"

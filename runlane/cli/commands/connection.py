@@ -27,6 +27,7 @@ from runlane.core.names import CONSOLE_PATH
 
 _ATTENTION: Final = {
     "owing_undo": ("OWING AN UNDO", "--owes-undo"),
+    "with_unread": ("WITH UNREAD SIGNALS", "--has-unread"),
     "awaiting_approval": ("AWAITING APPROVAL", "--waits-for approval"),
     "blocked": ("BLOCKED RUNS", "--waits-for repair"),
     "failed": ("FAILED THIS WEEK", "--status failed --since 7d"),

@@ -128,6 +128,12 @@ def start(
         ),
     ] = None,
     timeout: RunTimeout = None,
+    scheduled_at: Annotated[
+        str | None,
+        typer.Option(
+            "--scheduled-at", help="The scheduled time that the steps see, such as 2027-01-31T02:00Z."
+        ),
+    ] = None,
     changed: Changed = None,
     max_age: MaxAge = None,
     follow: Annotated[bool, typer.Option("--watch", help="Watch the run until it finishes.")] = False,
@@ -148,6 +154,8 @@ def start(
         body |= by_change(changed, max_age) | {"key": key, "timeout_s": timeout}
         if name:
             body["name"] = name
+        if scheduled_at:
+            body["scheduled_at"] = scheduled_at
         path = PATH if reuse is None else f"{PATH}?reuse={str(reuse).lower()}"
         started = client.post(path, body, idempotent=True)
     run_id = str(started["run_id"])
@@ -684,12 +692,14 @@ def settle_step(
     """Resolve a pending compensation manually, or record whether an irreversible step took effect.
 
     This command runs no code. To run the compensation instead, use `runlane run rerun --from STEP`.
+    To correct a recorded result before a rerun has used it, record it again. For a `receive` step of a
+    loop that has ended, this discards the unread signals.
     """
     body = {"reason": reason, "took_effect": took_effect, "result": _parse_json(value)}
     with open_client() as client:
         body["job"] = job and client.resolve("/v1/jobs", job)
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/settle", body)
-    done = "Settled the undo" if took_effect is None else "Recorded the outcome of step"
+    done = "Settled step" if took_effect is None else "Recorded the outcome of step"
     text = f"{done} {step} of run {result['run_id']}."
     if unknown := get_field(result, "unknown_pivots", list[str]):
         text += f" Still unknown: {', '.join(unknown)}."

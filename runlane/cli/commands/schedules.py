@@ -6,6 +6,7 @@ import typer
 
 from runlane.cli.choices import choices
 from runlane.cli.client import Json, get_field, open_client
+from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import (
     DEFAULT_DEFINITION,
     PRIORITIES,
@@ -168,6 +169,35 @@ def run(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = False) 
         fired = client.post(path, {"reason": reason}, idempotent=True)
     message = f"{fired['outcome']}: {fired['reason']}" if fired["reason"] else str(fired["outcome"])
     print_created(fired, fired["run_id"] or "", message, as_json=as_json)
+
+
+@app.command("backfill")
+def backfill(
+    schedule: ScheduleId,
+    start: Annotated[
+        str | None, typer.Option("--from", help="The first date or time, such as 2027-01-01.")
+    ] = None,
+    end: Annotated[str | None, typer.Option("--to", help="The last date or time. Defaults to now.")] = None,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Skip the times that are still waiting.")] = False,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Start a schedule's runs for past times, one after the other.
+
+    A time that already has a run gets no second one. Dates are in the schedule's time zone.
+    """
+    if bool(start or end) if cancel else not start:
+        raise CommandError("Pass either --from with the first date, or only --cancel.", ExitCode.USAGE)
+    with open_client() as client:
+        path = f"{PATH}/{client.resolve_name(PATH, schedule)}/backfill"
+        if cancel:
+            result = client.delete(path, reason)
+            text = f"Skipped {result['skipped']} waiting times."
+        else:
+            result = client.post(path, {"start": start, "end": end or "9999-12-30", "reason": reason})
+            queued, existing = (len(get_field(result, name, list[str])) for name in ("queued", "existing"))
+            text = f"Queued {queued} runs. Times that already have one: {existing}."
+    print_result(result, text, as_json=as_json)
 
 
 @app.command("list")

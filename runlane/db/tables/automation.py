@@ -51,6 +51,7 @@ schedule_firings = table(
     nullable("run_id", sa.Uuid),
     nullable("workflow_id", sa.Text),  # Workflow to nudge when a buffered firing may run.
     nullable("requested_by", sa.Text),  # Set only for manual firings.
+    required("is_backfill", sa.Boolean, default="false"),
     required("recorded_at", Timestamp, default=NOW),
     sa.PrimaryKeyConstraint("schedule_id", "due_at"),
     tenant_fk("schedule_id", "schedules", ondelete="CASCADE"),

@@ -84,12 +84,15 @@ jobs = table(
     required("is_outcome_unknown", sa.Boolean, default="false"),  # Its task may have had its effect.
     # This job of an undo began before a late success of the task that it reverses.
     required("is_premature", sa.Boolean, default="false"),
-    nullable("copied_from", sa.Uuid),  # The earlier run whose job's outcome it keeps.
+    nullable("copied_from", sa.Uuid),  # The earlier run whose job's outcome it keeps, or a reused child.
     nullable("work_item_id", sa.Uuid),  # The work item that runs the job of a task step.
     nullable("result", JSONB),  # The return value of a task, or the decision on an approval.
     nullable("snapshot", sa.Text),  # The exact Python value of `result`, if JSON loses something of it.
     nullable("release", sa.Text),  # The release whose code has written `result`.
     nullable("child_id", sa.Uuid),  # The first run of the child that a child step's job has started.
+    nullable("awaited_run_id", sa.Uuid),  # The run that must end before that child can have its key.
+    nullable("expires_at", Timestamp),  # When the timeout of a child that has had to wait passes.
+    index("jobs_awaiting", "run_id", where="awaited_run_id IS NOT NULL AND completed_at IS NULL"),
     index("jobs_by_item", "work_item_id", where="completed_at IS NULL AND work_item_id IS NOT NULL"),
     index("jobs_enqueued", "run_id, step_id, id", where="completed_at IS NULL AND work_item_id IS NOT NULL"),
     sa.PrimaryKeyConstraint("id", "workspace_id"),

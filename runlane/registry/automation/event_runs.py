@@ -1,6 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Starting one run for each of an application's own events, and for those that `event_inputs` queues.
 
+A task's follow-up that names a workflow counts as an event to which only that workflow subscribes.
+
 The event waits in `pending_triggers`, and is deleted in the transaction that stores its run, so it is neither
 lost nor doubled. A definition has one open command, whose lock makes its events start in order.
 
@@ -44,10 +46,12 @@ from runlane.registry.definitions.service import read_definition
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import service
 from runlane.registry.runs.cancel import cancel_open_steps
+from runlane.registry.runs.input_validation import accept_snapshot
 from runlane.registry.runs.reuse import AlreadyStarted
 from runlane.registry.runs.start import KEY_TAKEN, StartRun, insert_run, start_run, write_targets
 from runlane.work.chains import HOP_LIMIT, MAX_EVENT_HOPS
 from runlane.work.states import is_held_sql
+from runlane_sdk.effects import RunStart
 from runlane_sdk.event_filter import is_emitted
 from runlane_sdk.scope import Scope
 
@@ -136,9 +140,10 @@ async def start_runs(conn: Connection, payload: Mapping[str, Any]) -> None:
         scopes = (
             [each.scope for each in request.definition.on if event.event in each.types] if request else []
         )
-        if not (request and scopes):
+        is_follow_up = event.event == names.FOLLOW_UP
+        if not (request and (scopes or is_follow_up)):
             await discard_triggers(conn, definition_id, UNSUBSCRIBED, is_own & (row.event == event.event))
-        elif request.definition.needs_targets and not (any(scopes) or event.is_own_input):
+        elif request.definition.needs_targets and not (any(scopes) or event.is_own_input or is_follow_up):
             # It is the end of a run that scanned nothing.
             await discard_triggers(conn, definition_id, None, is_own & (row.id == event.id))
         elif event.hops > MAX_EVENT_HOPS:
@@ -146,7 +151,10 @@ async def start_runs(conn: Connection, payload: Mapping[str, Any]) -> None:
         elif event.key not in taken:
             conflict = None
             async with parking.isolate(conn, _LOOP, event.id) as outcome:
-                conflict = await _start_run(conn, _for_event(request, event, scopes), event)
+                prepared = (
+                    _for_follow_up(request, event) if is_follow_up else _for_event(request, event, scopes)
+                )
+                conflict = await _start_run(conn, prepared, event)
             if (outcome.is_parked and event.key) or (conflict and conflict.code == KEY_TAKEN):
                 taken.add(event.key)
             elif conflict and event is events[0]:
@@ -164,6 +172,23 @@ def _for_event(request: StartRun, event: _Event, scopes: Sequence[Scope]) -> Sta
         input=request.definition.select_event_fields(event.input) if event.is_own_input else event.input,
         supplied_by=event.supplied_by,
         scan=replace(request.scan, selection=selection),
+    )
+
+
+def _for_follow_up(request: StartRun, event: _Event) -> StartRun:
+    """Whoever saved the workflow has not chosen a follow-up's scope, so its scans may not be intrusive."""
+    start = RunStart.model_validate(event.input)
+    selection = selection_from_scope(Scope(**start.scope)) if request.definition.needs_targets else None
+    return replace(
+        request,
+        created_by="follow-up",
+        hops=event.hops,
+        input=start.input,
+        validation=accept_snapshot(
+            start.input_snapshot, is_validated=start.is_input_validated, may_enqueue=True
+        ),
+        supplied_by=event.supplied_by,
+        scan=replace(request.scan, selection=selection, may_intrude=False),
     )
 
 
@@ -208,7 +233,7 @@ async def _start_run(conn: Connection, request: StartRun, event: _Event) -> Refu
 
 async def _record_refusal(conn: Connection, request: StartRun, reason: str) -> UUID:
     """Store a run that fails without running a step, so that the event's data and the reason are kept."""
-    run_id = await insert_run(conn, request)
+    run_id = await insert_run(conn, replace(request, takes_turn=False))
     with suppress(Refused):  # A rerun needs the targets, unless they are the problem.
         async with conn.transaction():
             await write_targets(conn, run_id, request)

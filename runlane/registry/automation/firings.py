@@ -62,6 +62,7 @@ _MISSED_REASON: Final = (
     "schedule was paused in Temporal"
 )
 _IS_BUFFERED: Final = schedule_firings.c.outcome == query.inline(FiringOutcome.BUFFERED)
+_AWAITS_RUN: Final = _IS_BUFFERED & ~schedule_firings.c.is_backfill
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +71,8 @@ class DueFiring:
 
     schedule_id: UUID
     due_at: datetime
-    workflow_id: str
+    workflow_id: str | None
+    """None in a backfill."""
     requested_by: str | None = None
     """The user who triggered the firing manually, if any."""
 
@@ -96,6 +98,7 @@ class ScheduleFiring:
     error_code: str | None = described("Set if it was skipped because its run was refused.")
     run_id: UUID | None
     requested_by: str | None = described("The user who triggered the firing manually, if any.")
+    is_backfill: bool
     recorded_at: datetime
 
 
@@ -140,6 +143,13 @@ WITH written AS (
 SELECT pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 """
 
+_HAS_OPEN_BACKFILL_RUN: Final = """
+SELECT EXISTS (
+  SELECT FROM job_histories h
+  JOIN schedule_firings f ON (f.schedule_id, f.due_at) = (h.schedule_id, h.scheduled_at)
+  WHERE h.workspace_id = $1 AND h.schedule_id = $2 AND h.closed_at IS NULL AND f.is_backfill)
+"""
+
 
 async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
     """Start the run of a schedule that is due, and record the outcome in the schedule's history.
@@ -166,7 +176,8 @@ async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
             return FiringResult(previous.outcome, previous.run_id, previous.reason, previous.error_code)
         firing = replace(firing, requested_by=previous.requested_by)
     result = await _execute(conn, schedule, firing)
-    await _record(conn, schedule, firing, result)
+    if not (previous and previous.is_backfill and result.outcome is not FiringOutcome.RAN):
+        await record(conn, schedule, firing, result)
     # Never advance past an outstanding firing: it may still arrive, or the sweep must report it as missed.
     if firing.due_at == schedule.expected_at:
         await set_expected_firing(conn, schedule.id, schedule.timing.next_firing(firing.due_at))
@@ -298,7 +309,7 @@ async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None
     # Also restart the workflows that wait for a schedule's previous run, in case Temporal lost them.
     await conn.execute(_REQUEST_SYNC, schedule_ids)
     buffered = select(schedule_firings).where(
-        _IS_BUFFERED, query.any_of(schedule_firings.c.schedule_id, schedule_ids)
+        _AWAITS_RUN, query.any_of(schedule_firings.c.schedule_id, schedule_ids)
     )
     for row in await query.fetch_records(conn, buffered):
         payload = {"schedule": str(row["schedule_id"]), "due_at": row["due_at"]}
@@ -315,7 +326,7 @@ async def _fire(
     """
     workflow_id = f"{names.firing_workflow_id(schedule.id)}-{due_at.isoformat()}"
     firing = DueFiring(schedule.id, due_at, workflow_id, requested_by)
-    row = await _record(conn, schedule, firing, await _execute(conn, schedule, firing))
+    row = await record(conn, schedule, firing, await _execute(conn, schedule, firing))
     if row.outcome is FiringOutcome.BUFFERED:
         await enqueue_firing(
             conn, schedule.workspace_id, workflow_id, {"schedule": str(schedule.id), "due_at": due_at}
@@ -327,20 +338,36 @@ async def _execute(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -
     """Start a run for a due schedule, unless a pause, an overlapping run or invalid settings prevent it."""
     open_runs = await lock_open_runs(conn, schedule.workspace_id, job_histories.c.schedule_id == schedule.id)
     is_other = (schedule_firings.c.schedule_id == schedule.id, schedule_firings.c.due_at != firing.due_at)
+    overlap = schedule.timing.overlap
+    waiting = await query.count(conn, schedule_firings, _AWAITS_RUN, *is_other)
+    # A backfill must neither cost the schedule one of its own times, nor lose a run to it.
+    if open_runs and overlap is not Overlap.ALLOW and await has_open_backfill_run(conn, schedule):
+        overlap = Overlap.BUFFER_ONE
+        waiting = 0
     decision = decide_firing(
-        schedule.timing.overlap,
+        overlap,
         is_paused=schedule.paused_at is not None and firing.requested_by is None,
         open_runs=len(open_runs),
-        waiting=await query.count(conn, schedule_firings, _IS_BUFFERED, *is_other),
+        waiting=waiting,
     )
     if decision.outcome is not FiringOutcome.RAN:
         return FiringResult(decision.outcome, reason=decision.reason)
+    return await try_start(conn, schedule, firing, open_runs if overlap is Overlap.CANCEL_OTHER else ())
+
+
+async def has_open_backfill_run(conn: Connection, schedule: ScheduleRow) -> bool:
+    return bool(await conn.fetchval(_HAS_OPEN_BACKFILL_RUN, schedule.workspace_id, schedule.id))
+
+
+async def try_start(
+    conn: Connection, schedule: ScheduleRow, firing: DueFiring, superseded: Sequence[UUID] = ()
+) -> FiringResult:
+    """Cancel the `superseded` runs and start a firing's run. If that is refused, the firing is skipped."""
     try:
         async with conn.transaction():  # A rejected start also rolls back the cancellations.
-            if schedule.timing.overlap is Overlap.CANCEL_OTHER:
-                audit = AuditContext(reason="superseded by the schedule's next firing")
-                for run_id in open_runs:
-                    await cancel_run(conn, schedule.workspace_id, run_id, audit)
+            audit = AuditContext(reason="superseded by the schedule's next firing")
+            for run_id in superseded:
+                await cancel_run(conn, schedule.workspace_id, run_id, audit)
             return FiringResult(FiringOutcome.RAN, await _start_run(conn, schedule, firing))
     except Refused as error:
         reason = f"{error.code}: {error.describe()}"[:500]
@@ -382,9 +409,10 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
     return (await start_run(conn, start)).run_id
 
 
-async def _record(
+async def record(
     conn: Connection, schedule: ScheduleRow, firing: DueFiring, result: FiringResult
 ) -> ScheduleFiring:
+    """Store the outcome of a firing in its schedule's history, and publish it."""
     changes = {**asdict(result), "workflow_id": firing.workflow_id, "recorded_at": query.clock_timestamp()}
     statement = (
         insert(schedule_firings)

@@ -26,6 +26,7 @@ from runlane.db.tables import (
     run_hosts,
     run_steps,
     run_targets,
+    sent_values,
     targets,
     workers,
     workflow_definitions,
@@ -282,6 +283,8 @@ class RunFilter:
     scope: Scope = field(default_factory=Scope)
     """Matches the runs that selected any of its hosts."""
     owes_undo: bool = False
+    has_unread: bool = False
+    """Matches the last runs of the chains that have ended without reading all their values."""
     key: str | None = None
     search: str | None = None
     """See `search.find_matches`."""
@@ -358,6 +361,9 @@ class DescribedRun(Run):
     status_text: str = described("What it is doing, why and until when, for people. The wording may change.")
     current_step: str | None = described("The step that needs attention most, which `status_text` is about.")
     current_step_status: DisplayStatus | None = described("The `display_status` of `current_step`.")
+    unsettled_child_id: UUID | None = described(
+        "A descendant with a pending compensation, or with a pivot whose outcome is unknown. Settle it there."
+    )
 
 
 @read_model
@@ -509,6 +515,9 @@ def _match_state(filters: RunFilter) -> Iterator[query.Condition]:
         yield runs.created_at < filters.until
     if filters.owes_undo:
         yield func.cardinality(runs.owed_undos) > literal_column("0")  # Matches `job_histories_owing`.
+    if filters.has_unread:
+        yield runs.chain_id.in_(select(sent_values.c.chain_id).filter_by(run_id=None))
+        yield runs.closed_at.is_not(None) & runs.next_id.is_(None) & runs.successor_id.is_(None)
     if filters.was_rerun is not None:
         yield runs.successor_id.is_not(None) if filters.was_rerun else runs.successor_id.is_(None)
     if filters.waits_for:
@@ -539,6 +548,7 @@ def add_description(run: Run, state: RunState) -> DescribedRun:
         status_text=status_text,
         current_step=step_id,
         current_step_status=describe_step(step, state).status if step else None,
+        unsettled_child_id=state.unsettled_child.id if state.unsettled_child else None,
     )
 
 

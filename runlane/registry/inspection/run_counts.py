@@ -46,6 +46,7 @@ class AttentionCounts:
     """The numbers of runs that need a person. A run can need one for several reasons."""
 
     owing_undo: int
+    with_unread: int
     awaiting_approval: int
     blocked: int
     failed: int
@@ -62,6 +63,7 @@ async def count_needing_attention(conn: Connection, workspace_id: UUID, scope: S
     failed = replace(runs, status=[RunStatus.FAILED], since=get_recent_start(), was_rerun=False)
     return AttentionCounts(
         owing_undo=await count_runs(conn, workspace_id, replace(runs, owes_undo=True)),
+        with_unread=await count_runs(conn, workspace_id, replace(runs, has_unread=True)),
         awaiting_approval=await count_runs(conn, workspace_id, replace(runs, waits_for=[Wait.APPROVAL])),
         blocked=await count_runs(conn, workspace_id, replace(runs, waits_for=[Wait.REPAIR])),
         failed=await count_runs(conn, workspace_id, failed),

@@ -15,6 +15,7 @@ from runlane.registry.inspection.outcome import REASON_DESCRIPTIONS, summarize_e
 from runlane.registry.jobs.elements import element_sql, name_element
 from runlane.registry.lifecycle.blocked_reasons import BlockCode, join_reasons, load_reasons
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, IN_PROGRESS, LIVE_JOB, is_rerun
+from runlane.registry.lifecycle.run_links import find_unsettled_children
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.status_text import JobState, RunState, StepState
 from runlane.registry.policies.pauses import is_paused_sql
@@ -56,6 +57,11 @@ SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.sett
   h.status AS run_status, h.owed_undos, h.failure, h.successor_id, h.blocked_reasons,
   h.held_undos, h.unknown_pivots, h.cancellation, h.next_id, s.unless,
   h.chain_cancel_request IS NOT NULL AS is_chain_cancelled,
+  CASE WHEN h.closed_at IS NOT NULL AND h.chain_id IS NOT NULL
+      AND h.next_id IS NULL AND h.successor_id IS NULL
+    THEN (SELECT count(*) FROM sent_values
+          WHERE chain_id = h.chain_id AND step_id = s.step_id AND run_id IS NULL)
+    ELSE 0 END AS unread,
   ARRAY(SELECT needs FROM run_needs n WHERE (n.run_id, n.step_id) = (s.run_id, s.step_id)) AS needs,
   s.status = '{StepStatus.RUNNING}'
     AND {is_paused_sql("s.workspace_id", "s.run_id", "t.toolset")} AS is_paused,
@@ -122,19 +128,6 @@ LEFT JOIN {lookup_sql("work_item_details", "(workspace_id, item_id) = (w.workspa
 WHERE j.workspace_id = $workspace_id
 """
 
-# Few runs owe an undo, while a parent can have thousands of children. Index: job_histories_owing.
-_OWING_DESCENDANTS: Final = f"""
-WITH RECURSIVE line AS (
-  SELECT id AS owing_id, parent_id FROM job_histories
-  WHERE workspace_id = $1 AND cardinality(owed_undos) > 0 AND parent_id IS NOT NULL
-    AND NOT owed_undos <@ held_undos
-  UNION ALL
-  SELECT line.owing_id, h.parent_id FROM line, {lookup_sql("job_histories", "id = line.parent_id")} h
-  WHERE h.parent_id IS NOT NULL)
-SELECT DISTINCT ON (parent_id) parent_id, owing_id FROM line WHERE parent_id = ANY ($2::uuid[])
-ORDER BY parent_id, owing_id
-"""
-
 _STEPLESS: Final = """
 SELECT id, status, failure, thinned_at IS NOT NULL FROM job_histories
 WHERE workspace_id = $1 AND id = ANY ($2)
@@ -155,7 +148,8 @@ async def load_run_states(
     steps = defaultdict(list)
     for row in rows:
         steps[row["run_id"]].append(_build_step(row, jobs.get(row["job_id"])))
-    owing = await _find_owing_descendants(conn, workspace_id, rows)
+    parents = {row["run_id"]: row["earlier_runs"] for row in rows if row["tool_id"] == WorkflowTool.CHILD}
+    unsettled = await find_unsettled_children(conn, workspace_id, parents)
     states = {
         run_id: RunState(
             RunStatus(row["run_status"]),
@@ -169,7 +163,7 @@ async def load_run_states(
             has_next=row["next_id"] is not None,
             is_chain_cancelled=row["is_chain_cancelled"],
             blocked_reasons=load_reasons(row["blocked_reasons"]),
-            owing_child_id=owing.get(run_id),
+            unsettled_child=unsettled.get(run_id),
         )
         for run_id, row in {row["run_id"]: row for row in rows}.items()
     }
@@ -177,22 +171,6 @@ async def load_run_states(
         for run_id, status, failure, is_thin in await conn.fetch(_STEPLESS, workspace_id, stepless):
             states[run_id] = RunState(RunStatus(status), (), failure=failure, is_thin=is_thin)
     return states
-
-
-async def _find_owing_descendants(
-    conn: Connection, workspace_id: UUID, rows: Sequence[Record]
-) -> dict[UUID, UUID]:
-    """Return, by run, a descendant that owes an undo. Those of the runs that it repeats count too."""
-    repeated = {
-        row["run_id"]: [*row["earlier_runs"], row["run_id"]]
-        for row in rows
-        if row["tool_id"] == WorkflowTool.CHILD
-    }
-    if not repeated:
-        return {}
-    parent_ids = [each for run_ids in repeated.values() for each in run_ids]
-    owing = {row[0]: row[1] for row in await conn.fetch(_OWING_DESCENDANTS, workspace_id, parent_ids)}
-    return {run_id: owing[each] for run_id, run_ids in repeated.items() for each in run_ids if each in owing}
 
 
 def _build_step(row: Record, job: JobState | None) -> StepState:
@@ -223,6 +201,8 @@ def _build_step(row: Record, job: JobState | None) -> StepState:
         is_premature=row["is_premature"],
         has_late_success=row["has_late_success"],
         has_value=row["has_value"],
+        unread=row["unread"],
+        turn=next((each.text for each in reasons if each.code is BlockCode.TURN), None),
         total=total,
         counts=counts,
         due_at=row["due_at"],

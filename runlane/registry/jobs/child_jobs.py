@@ -7,6 +7,7 @@ functions expect the parent to be locked. `runs.children` starts the children.
 Source: `docs/concepts/workflows.md`, "Children".
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
@@ -22,6 +23,17 @@ from runlane_sdk._engine import linked_runs
 from runlane_sdk._engine.linked_runs import ChildOutcome
 from runlane_sdk._engine.step_graph import Condition, Step, WorkflowTool
 
+
+def is_reuse_sql(job: str) -> str:
+    """Build the condition that the job with this alias has the result of a child that it did not start."""
+    return f"({job}.copied_from = {job}.child_id) IS TRUE"
+
+
+def keeps_completed_sql(step: str) -> str:
+    """Build the condition that the child step with this alias has `keep_completed`."""
+    return f"({step}.config -> 'keep_completed' = 'true') IS TRUE"
+
+
 _IN_STEP: Final = f"j.run_id = $1 AND j.step_id = $2 AND j.{LIVE_JOB}"
 
 _LOCK_LIVE: Final = f"SELECT id, status FROM jobs j WHERE {_IN_STEP} ORDER BY id FOR UPDATE"
@@ -36,8 +48,7 @@ _HAS_INTERRUPTED_TASK: Final = f"""c.status = '{RunStatus.CANCELLED}' AND EXISTS
 
 # Index: job_histories_children.
 _ENDED: Final = f"""
-SELECT j.id AS job_id, c.id, c.status, c.iteration, c.failure, c.owed_undos, c.unknown_pivots,
-  {_HAS_INTERRUPTED_TASK} AS is_stopping
+SELECT j.id AS job_id, c.id, {_HAS_INTERRUPTED_TASK} AS is_stopping
 FROM jobs j, LATERAL (
   SELECT * FROM job_histories WHERE parent_id = j.run_id AND parent_job_id = j.id AND {IS_LAST}
   ORDER BY id DESC LIMIT 1) c
@@ -45,17 +56,42 @@ WHERE {_IN_STEP} AND j.status = {IN_PROGRESS} AND c.closed_at IS NOT NULL
 ORDER BY j.id FOR UPDATE OF j
 """
 
-# This reads all runs of the job's chain, and those that they repeat. `is_last` leaves out earlier iterations.
-_EFFECTS: Final = f"""
-SELECT coalesce(bool_or(s.is_pivot), false) AS has_passed_pivot,
-  coalesce(bool_or(s.is_pivot AND r.is_last), false) AS is_past_pivot, count(*) > 0 AS has_effect,
-  EXISTS (SELECT FROM run_steps WHERE run_id = $3 AND (is_pivot OR condition = '{Condition.UNDO}')) AS is_saga
-FROM (SELECT unnest(earlier_runs || id) AS id, id = $3 AS is_last FROM job_histories
-      WHERE parent_id = $1 AND parent_job_id = $2) r,
-  LATERAL (SELECT * FROM run_steps WHERE run_id = r.id {AS_LOOKUP}) s
-WHERE s.tool_id IN ('{WorkflowTool.TASK}', '{WorkflowTool.CHILD}') AND EXISTS (
-  SELECT FROM jobs WHERE run_id = s.run_id AND step_id = s.step_id
-    AND (status = {COMPLETED} OR is_outcome_unknown) {AS_LOOKUP})
+# This reads all runs of the child's chain, and those that they repeat. `is_last` marks the last iteration.
+_CHILD: Final = f"""
+SELECT c.id, c.status, c.iteration, c.failure, c.owed_undos, c.unknown_pivots, effects.*,
+  EXISTS (SELECT FROM run_steps WHERE run_id = $1 AND (is_pivot OR condition = '{Condition.UNDO}')) AS is_saga
+FROM job_histories c, LATERAL (
+  SELECT coalesce(bool_or(s.is_pivot), false) AS has_passed_pivot,
+    coalesce(bool_or(s.is_pivot AND r.is_last), false) AS is_past_pivot, count(*) > 0 AS has_effect
+  FROM (SELECT unnest(c.earlier_runs || c.id) AS id, true AS is_last
+        UNION ALL
+        SELECT unnest(earlier_runs || id), false FROM job_histories
+        WHERE chain_id = c.chain_id AND next_id IS NOT NULL) r,
+    LATERAL (SELECT * FROM run_steps WHERE run_id = r.id {AS_LOOKUP}) s
+  WHERE s.tool_id IN ('{WorkflowTool.TASK}', '{WorkflowTool.CHILD}') AND EXISTS (
+    SELECT FROM jobs WHERE run_id = s.run_id AND step_id = s.step_id
+      AND (status = {COMPLETED} OR is_outcome_unknown) {AS_LOOKUP})) effects
+WHERE c.id = $1
+"""
+
+# The work of a job is that of its child, of the runs that continue it, and of the children that those have
+# started and do not mean to keep. The lock makes a parent that is about to reuse one of them see the undo.
+_LOCK_KEYED_WORK: Final = f"""
+WITH RECURSIVE work (job_id, id) AS (
+  SELECT id, child_id FROM jobs WHERE id = ANY ($1::uuid[]) AND child_id IS NOT NULL
+  UNION
+  SELECT work.job_id, later.id FROM work, LATERAL (
+    SELECT unnest(ARRAY[next_id, successor_id]) FROM job_histories WHERE id = work.id
+    UNION ALL
+    SELECT j.child_id FROM run_steps s, LATERAL (
+      SELECT * FROM jobs WHERE run_id = coalesce(s.copied_from, s.run_id) AND step_id = s.step_id
+      {AS_LOOKUP}) j
+    WHERE s.run_id = work.id AND s.tool_id = '{WorkflowTool.CHILD}' AND NOT {keeps_completed_sql("s")}
+      AND NOT {is_reuse_sql("j")}) later (id)
+  WHERE later.id IS NOT NULL
+)
+SELECT work.job_id, h.id, h.is_reused FROM job_histories h JOIN work USING (id)
+WHERE h.id = ANY (ARRAY(SELECT id FROM work)) AND h.key IS NOT NULL ORDER BY h.id FOR NO KEY UPDATE OF h
 """
 
 _RESULT: Final = f"""
@@ -133,13 +169,9 @@ async def copy_outcomes(
         if awaits_stop and child["is_stopping"]:
             result.is_stopping = True
             continue
-        (effects,) = await conn.fetch(_EFFECTS, run_id, job_id, child["id"])
-        if effects["has_passed_pivot"]:
-            await conn.execute(_MARK_PIVOT, run_id, step.step_id)
-        if child["status"] == RunStatus.COMPLETED:
-            endings.append(await _copy_result(conn, run_id, step, child))
+        if not (outcome := await take_outcome(conn, run_id, step.step_id, child["id"])):
+            endings.append(await copy_result(conn, run_id, step.step_id, job_id, child["id"]))
             continue
-        outcome = await _load_outcome(conn, child, effects)
         if outcome.may_have_effect:
             await mark_unknown_outcome(conn, job_id)
         if ending := outcome.decide_job_end(step, is_called_off=is_called_off):
@@ -150,14 +182,38 @@ async def copy_outcomes(
     return result
 
 
-async def _copy_result(conn: Connection, run_id: UUID, step: Step, child: Record) -> JobEnding:
-    await conn.execute(_RETURN_SUPPLIERS, run_id, child["id"])
-    found = await conn.fetchrow(_RESULT, run_id, step.step_id, child["id"])
-    value, snapshot, release = found or (None, None, None)
-    return JobEnding(child["job_id"], result=value, snapshot=snapshot, release=release)
+async def take_outcome(conn: Connection, run_id: UUID, step_id: str, child_id: UUID) -> ChildOutcome | None:
+    """Like `load_outcome`, and make the parent's step a pivot if the child has passed one."""
+    (child,) = await conn.fetch(_CHILD, child_id)
+    if child["has_passed_pivot"]:
+        await conn.execute(_MARK_PIVOT, run_id, step_id)
+    return await _describe_failure(conn, child)
 
 
-async def _load_outcome(conn: Connection, child: Record, effects: Record) -> ChildOutcome:
+async def load_outcome(conn: Connection, child_id: UUID) -> ChildOutcome | None:
+    """Describe the last run of an ended child, or return None if it has completed."""
+    (child,) = await conn.fetch(_CHILD, child_id)
+    return await _describe_failure(conn, child)
+
+
+async def copy_result(
+    conn: Connection, run_id: UUID, step_id: str, job_id: UUID, child_id: UUID
+) -> JobEnding:
+    """Return how a job ends with the result of a completed child, whose suppliers become the parent's."""
+    await conn.execute(_RETURN_SUPPLIERS, run_id, child_id)
+    value, snapshot, release = await conn.fetchrow(_RESULT, run_id, step_id, child_id) or (None, None, None)
+    return JobEnding(job_id, result=value, snapshot=snapshot, release=release)
+
+
+async def lock_reused_work(conn: Connection, job_ids: Sequence[UUID]) -> dict[UUID, UUID]:
+    """Return, for those of the jobs whose work another run relies on, a child whose result it has reused."""
+    rows = await conn.fetch(_LOCK_KEYED_WORK, job_ids)
+    return {job_id: child_id for job_id, child_id, is_reused in rows if is_reused}
+
+
+async def _describe_failure(conn: Connection, child: Record) -> ChildOutcome | None:
+    if child["status"] == RunStatus.COMPLETED:
+        return None
     step_id, reason, error = await conn.fetchrow(_CAUSE, child["id"]) or (None, None, None)
     return ChildOutcome(
         run_id=child["id"],
@@ -167,8 +223,8 @@ async def _load_outcome(conn: Connection, child: Record, effects: Record) -> Chi
         reason=reason,
         error=error,
         owed_undos=child["owed_undos"],
-        is_past_pivot=effects["is_past_pivot"] or bool(child["unknown_pivots"]),
+        is_past_pivot=child["is_past_pivot"] or bool(child["unknown_pivots"]),
         iteration=child["iteration"],
-        has_effect=effects["has_effect"],
-        is_saga=effects["is_saga"],
+        has_effect=child["has_effect"],
+        is_saga=child["is_saga"],
     )

@@ -29,6 +29,7 @@ class BlockCode(StrEnum):
     FAIR_SHARE = "fair_share"
     LIMIT = "limit"  # its next child would exceed the workspace's limit on open scans
     NEXT_RUN = "next_run"  # the next run of its chain cannot start with the current version of the workflow
+    TURN = "turn"  # its workflow's `concurrency`, or the run that has the key of its next child
     OTHER = "other"  # another version of Runlane recorded the reason
 
     @classmethod
@@ -46,11 +47,11 @@ class BlockedReason:
 
     @property
     def is_obstacle(self) -> bool:
-        """Whether it makes the run count as blocked. Waiting for an approval is part of a normal run."""
-        return self.code is not BlockCode.APPROVAL
+        """Whether it makes the run count as blocked. A normal run can wait for an approval or its turn."""
+        return self.code in OBSTACLES
 
 
-OBSTACLES: Final = tuple(code for code in BlockCode if code is not BlockCode.APPROVAL)
+OBSTACLES: Final = tuple(code for code in BlockCode if code not in (BlockCode.APPROVAL, BlockCode.TURN))
 
 
 def load_reasons(stored: Iterable[Mapping[str, str]]) -> list[BlockedReason]:

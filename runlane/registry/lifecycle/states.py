@@ -93,7 +93,7 @@ STEPS: Final = StateMachine(
 class RunStatus(StrEnum):
     """The status of a run."""
 
-    ACCEPTED = "accepted"  # stored, but its workflow has not started
+    ACCEPTED = "accepted"  # stored, but its workflow has not started, or it waits for its turn
     RUNNING = "running"  # a workflow has adopted it
     COMPLETED = "completed"  # no step failed or was cancelled
     FAILED = "failed"  # a step failed, or an undo is owed

@@ -16,6 +16,7 @@ from uuid import UUID
 from runlane.core.redaction.scrub import scrub_text
 from runlane.registry.lifecycle.blocked_reasons import BlockCode, BlockedReason
 from runlane.registry.lifecycle.pending_reason import format_time
+from runlane.registry.lifecycle.run_links import UnsettledChild
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
 from runlane_sdk._engine.step_graph import (
     UNSUCCESSFUL,
@@ -24,6 +25,7 @@ from runlane_sdk._engine.step_graph import (
     WorkflowTool,
     find_upstream,
 )
+from runlane_sdk._engine.unread_values import describe_unread
 from runlane_sdk.outcomes import CancelOutcome
 
 _MAX_NAMES: Final = 5
@@ -126,6 +128,10 @@ class StepState:
     """Whether a task that was given up has reported a success."""
     has_value: bool = False
     """Whether a `receive` step has been sent its value."""
+    unread: int = 0
+    """The number of values that its chain has ended without reading."""
+    turn: str | None = None
+    """Why it waits for other runs to end."""
     total: int = 0
     counts: Mapping[JobStatus, int] = field(default_factory=dict)
     """Of a scan step's ended jobs, only the failed ones are counted, and only once it has ended."""
@@ -171,8 +177,7 @@ class RunState:
     """Whether it has started the next run of its chain."""
     is_chain_cancelled: bool = False
     blocked_reasons: Sequence[BlockedReason] = ()
-    owing_child_id: UUID | None = None
-    """A descendant that owes an undo which no pivot has held back."""
+    unsettled_child: UnsettledChild | None = None
 
     def find_undo(self, step_id: str) -> StepState | None:
         return next((step for step in self.steps if step.undoes == step_id), None)
@@ -181,8 +186,12 @@ class RunState:
 def describe_run(run: RunState) -> tuple[str | None, str]:
     """Return the step that needs attention most, and the run's sentence, which has that step's."""
     step_id, text = _describe_own_steps(run)
-    if run.owing_child_id and (debt := f"Child workflow {run.owing_child_id} has a pending") not in text:
+    if (child := run.unsettled_child) and not child.is_owing:
+        text += f" Child workflow {child.id} needs a decision about an irreversible step (pivot)."
+    elif child and (debt := f"Child workflow {child.id} has a pending") not in text:
         text += f" {debt} compensation."
+    if unread := {step.step_id: step.unread for step in run.steps if step.unread}:
+        text += f" {describe_unread(unread)}"
     return step_id, text
 
 
@@ -190,7 +199,8 @@ def _describe_own_steps(run: RunState) -> tuple[str | None, str]:
     notable = [step for step in run.steps if _is_notable(step)]
     if run.status is RunStatus.ACCEPTED:
         first = next((step.step_id for step in notable), None)
-        return first, "The run has been accepted, and has not started yet."
+        turn = next((step.turn for step in run.steps if step.turn), None)
+        return first, _end(turn or "The run has been accepted, and has not started yet.")
     is_done = all(step.status in (StepStatus.COMPLETED, StepStatus.SKIPPED) for step in run.steps)
     if run.blocked_reasons and is_done:
         return None, _describe_hold(run.blocked_reasons[0])
@@ -287,7 +297,7 @@ def describe_step(step: StepState, run: RunState) -> StatusLine:
     undo = run.find_undo(step.step_id)
     if undo is None or not (step.has_started or undo.has_started or undo.step_id in run.owed_undos):
         return line
-    return _add_undo(line, undo, run)
+    return _add_undo(line, step, undo, run)
 
 
 def _describe_premature_undo(undo: StepState, run: RunState) -> StatusLine:
@@ -304,17 +314,15 @@ def _describe_skipped_undo(undo: StepState) -> str:
     return _explain(f"Nothing to compensate for {undo.undoes}", undo.job.error if undo.job else None)
 
 
-def _add_undo(line: StatusLine, undo: StepState, run: RunState) -> StatusLine:
+def _add_undo(line: StatusLine, step: StepState, undo: StepState, run: RunState) -> StatusLine:
     if undo.step_id in run.held_undos:
         return line
     if undo.is_too_early:
         return line.add(f"The compensation {undo.step_id} came too early.")
     if undo.is_partial and undo.status is StepStatus.COMPLETED and not undo.had_nothing_to_undo:
-        leftovers = (
-            "unused signal was"
-            if line.status is DisplayStatus.SKIPPED
-            else "jobs with an unknown outcome were"
-        )
+        leftovers = "jobs with an unknown outcome were"
+        if step.tool_id == WorkflowTool.RECEIVE:
+            leftovers = "unused signal was" if undo.total <= 1 else "unused signals were"
         return line.add(f"The {leftovers} compensated by {undo.step_id}.")
     if undo.settlement:
         line = line.add(_end(f"The compensation {undo.step_id} was resolved manually by {undo.settlement}"))
@@ -390,11 +398,15 @@ def _describe_open_scan(step: StepState) -> StatusLine:
 
 def _describe_children(step: StepState) -> StatusLine:
     job = step.job
+    if step.turn and not step.for_each:
+        return StatusLine(DisplayStatus.WAITING, _end(step.turn))
     if not step.for_each:
         text = f"Waiting for child workflow {job.child_id}." if job and job.child_id else "Starting."
         return StatusLine(DisplayStatus.RUNNING, text)
     running = step.counts.get(JobStatus.IN_PROGRESS, 0)
     line = StatusLine(DisplayStatus.RUNNING, f"{_count_jobs(step)} Child workflows running: {running:,}.")
+    if step.turn:
+        line = line.add(_end(step.turn))
     return line.add(_with_subject(job)) if job and job.status is JobStatus.FAILED else line
 
 

@@ -8,6 +8,7 @@ Source: `docs/concepts/workflows.md`, "Children".
 """
 
 from dataclasses import dataclass, replace
+from datetime import datetime
 from typing import Final
 from uuid import UUID
 
@@ -29,20 +30,22 @@ from runlane.registry.definitions.service import (
 from runlane.registry.jobs import child_jobs
 from runlane.registry.jobs.step_counts import count_step_jobs
 from runlane.registry.jobs.task_jobs import STOP_WAIT_S
-from runlane.registry.jobs.workflow_jobs import JobEnding, end_jobs, start_jobs
+from runlane.registry.jobs.workflow_jobs import RECORDED, JobEnding, end_jobs, start_jobs
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.limits import TOO_MANY_OPEN
 from runlane.registry.lifecycle.run_links import IS_LAST
 from runlane.registry.lifecycle.states import JobStatus
-from runlane.registry.runs import cancel, rerun, start
+from runlane.registry.runs import cancel, child_keys, rerun, start
 from runlane.registry.runs.lookups import LockedRun, find_writer, lock_run, read_result
-from runlane.registry.runs.start import RunLinks
+from runlane.registry.runs.start import KeyTaken, RunLinks
 from runlane.work.declared_types import Misfit, Reader
 from runlane_sdk._engine import linked_runs
 from runlane_sdk._engine.arguments import INPUT, get_input_key
+from runlane_sdk._engine.child_keys import KeyUse, describe_expired_wait
 from runlane_sdk._engine.definitions.children import MAX_DEPTH
 from runlane_sdk._engine.definitions.control_options import ChildOptions
 from runlane_sdk._engine.input_types import InputValidation
+from runlane_sdk._engine.job_specs import derive_seed
 from runlane_sdk._engine.linked_runs import PassedInput
 from runlane_sdk._engine.run_keys import digest_input
 from runlane_sdk._engine.run_state import RunState
@@ -57,12 +60,15 @@ LIMIT_RETRY_S: Final = 30.0
 _CALL_OFF: Final = AuditContext(reason="The parent workflow no longer needs this run.")
 _FAIL_FAST: Final = AuditContext(reason="More jobs failed than the step's tolerance allows.")
 
-_STEP: Final = "SELECT config, fail_fast FROM run_steps WHERE run_id = $1 AND step_id = $2"
+_STEP: Final = """
+SELECT config, fail_fast, coalesce(key_seed, run_id) FROM run_steps WHERE run_id = $1 AND step_id = $2
+"""
 
 _NEXT_JOBS: Final = f"""
 SELECT id, subject_id, spec, generation, coalesce(spec ->> 'identity', '') AS identity,
-  clock_timestamp() AS now
+  expires_at, clock_timestamp() AS now
 FROM jobs WHERE run_id = $1 AND step_id = $2 AND {LIVE_JOB} AND dispatch_id IS NULL AND status = {PENDING}
+  AND awaited_run_id IS NULL
 ORDER BY priority, created_at, id LIMIT $3 FOR UPDATE
 """
 
@@ -74,18 +80,21 @@ FROM workspaces WHERE id = $1
 """
 
 # By element, the latest job that has had a child, unless the step's effect is to be repeated with new keys.
+# Under 0.3.0, a person could record a result on the parent's job, which then has no child.
 _EARLIER_JOBS: Final = f"""
 SELECT DISTINCT ON (1) coalesce(e.spec ->> 'identity', '') AS identity, e.status, e.reason, e.result::text,
   e.snapshot, e.child_id, e.is_outcome_unknown, coalesce(e.release, h.release) AS release,
   h.release AS parent_release,
   CASE WHEN e.run_id = ANY (s.resumes) THEN e.run_id END AS copied_from,
   (SELECT input_digest FROM job_histories WHERE id = e.child_id) AS input_digest,
+  (SELECT coalesce(key_seed, id) FROM job_histories WHERE id = e.child_id) AS key_seed,
   (SELECT id FROM job_histories WHERE parent_id = e.run_id AND parent_job_id = e.id AND {IS_LAST}) AS last_id
 FROM run_steps s
 JOIN run_steps earlier ON earlier.run_id = ANY ($3::uuid[]) AND earlier.step_id = s.step_id
 JOIN jobs e ON e.run_id = earlier.run_id AND e.step_id = earlier.step_id
 JOIN job_histories h ON h.id = e.run_id
-WHERE s.run_id = $1 AND s.step_id = $2 AND e.child_id IS NOT NULL AND e.completed_at IS NOT NULL
+WHERE s.run_id = $1 AND s.step_id = $2 AND e.completed_at IS NOT NULL
+  AND (e.child_id IS NOT NULL OR e.cause = '{RECORDED}') AND NOT {child_jobs.is_reuse_sql("e")}
   AND coalesce(e.spec ->> 'identity', '') = ANY ($4::text[])
   AND (coalesce(earlier.key_seed, earlier.run_id) = coalesce(s.key_seed, s.run_id)
        OR e.run_id = ANY (s.resumes) AND e.status = '{JobStatus.COMPLETED}')
@@ -103,6 +112,8 @@ class StepProgress:
     retry_s: float | None = None
     """When to advance it again, even if no child has ended by then."""
     obstacle: str | None = None
+    awaited_id: UUID | None = None
+    """A run that has to end before one of the children can have its key."""
 
 
 async def advance_step(
@@ -118,6 +129,8 @@ async def advance_step(
         parent = await lock_run(conn, workspace_id, run_id)
         progress = await _start_children(conn, parent, step, started, pending) or progress
         started, pending = await child_jobs.count_live_jobs(conn, run_id, step.step_id)
+    if pending:
+        progress = replace(progress, awaited_id=await child_keys.find_awaited(conn, run_id, step.step_id))
     return progress if started or pending else StepProgress(is_over=True)
 
 
@@ -132,7 +145,7 @@ async def _start_children(
     conn: Connection, parent: LockedRun, step: Step, started: int, pending: int
 ) -> StepProgress | None:
     """Start as many children as the step's concurrency allows. Return None if only they are to be awaited."""
-    ((config, fail_fast),) = await conn.fetch(_STEP, parent.id, step.step_id)
+    ((config, fail_fast, seed),) = await conn.fetch(_STEP, parent.id, step.step_id)
     if fail_fast and exceeds_tolerance(step, await count_step_jobs(conn, parent.id, step.step_id)):
         waiting = await child_jobs.lock_unstarted_jobs(conn, parent.id, step.step_id)
         await cancel.cancel_jobs(conn, parent.workspace_id, waiting, _FAIL_FAST)
@@ -145,38 +158,45 @@ async def _start_children(
     if (free := min(concurrency - started, pending)) <= 0:
         return None
     jobs = await conn.fetch(_NEXT_JOBS, parent.id, step.step_id, min(free, MAX_STARTS))
-    starter = _Starter(conn, parent, step, options)
+    starter = _Starter(conn, parent, step, options, seed)
     earlier = await starter.find_earlier_jobs(jobs)
     running = 0
     for job in jobs:
         try:
             async with conn.transaction():
                 running += await starter.start(job, earlier.get(job["identity"]))
+        except child_keys.Contended:
+            return StepProgress(retry_s=child_keys.RETRY_S)
         except Exception as error:
             if isinstance(error, Refused) and error.code == TOO_MANY_OPEN:
                 return StepProgress(retry_s=LIMIT_RETRY_S, obstacle=error.detail)
             if not parking.is_permanent(error):
                 raise
-            await _fail_job(conn, job["id"], error, earlier.get(job["identity"]))
-    has_more = pending > len(jobs) and started + running < concurrency
+            problem = error.describe() if isinstance(error, Refused) else parking.summarize_error(error)
+            text = linked_runs.describe_refusal(problem)
+            await _fail_job(
+                conn, job["id"], linked_runs.CHILD_NOT_STARTED, text, earlier.get(job["identity"])
+            )
+    has_more = pending > len(jobs) == min(free, MAX_STARTS) and started + running < concurrency
     return StepProgress(retry_s=0) if has_more else None
 
 
-async def _fail_job(conn: Connection, job_id: UUID, error: Exception, earlier: Record | None) -> None:
+async def _fail_job(conn: Connection, job_id: UUID, reason: str, text: str, earlier: Record | None) -> None:
     """Fail the job of a child that cannot start. What an earlier child has left behind still counts."""
-    reason = linked_runs.CHILD_NOT_STARTED
     if earlier and earlier["is_outcome_unknown"]:
         await child_jobs.mark_unknown_outcome(conn, job_id)
     if earlier and earlier["reason"] == linked_runs.CHILD_UNSETTLED:
         reason = linked_runs.CHILD_UNSETTLED
-    text = error.describe() if isinstance(error, Refused) else parking.summarize_error(error)
-    await end_jobs(conn, [JobEnding(job_id, reason, linked_runs.describe_refusal(text))])
+    await end_jobs(conn, [JobEnding(job_id, reason, text)])
 
 
 class _Starter:
     """Starts the children of one step."""
 
-    def __init__(self, conn: Connection, parent: LockedRun, step: Step, options: ChildOptions) -> None:
+    def __init__(
+        self, conn: Connection, parent: LockedRun, step: Step, options: ChildOptions, seed: UUID
+    ) -> None:
+        self._seed = seed
         self._conn = conn
         self._parent = parent
         self._step = step
@@ -194,34 +214,62 @@ class _Starter:
         return {row["identity"]: row for row in rows}
 
     async def start(self, job: Record, earlier: Record | None) -> bool:
-        """Give a job its child. Return False if it has ended instead, and raise `Refused` if it must fail."""
+        """Give a job its child. Return False if it has ended or waits. Raise `Refused` if it must fail."""
         conn = self._conn
         if "reason" in job["spec"]:  # It has no element.
             await end_jobs(conn, [JobEnding(job["id"], job["spec"]["reason"], job["spec"]["error"])])
             return False
+        if job["expires_at"] and job["expires_at"] <= job["now"]:
+            await _fail_job(conn, job["id"], linked_runs.CHILD_TIMED_OUT, describe_expired_wait(), earlier)
+            return False
+        timeout = self._options.timeout
+        expires_at = job["expires_at"] or (job["now"] + timeout if timeout else None)
+        try:
+            async with conn.transaction():
+                child_id = await self._find_child(job, earlier, expires_at)
+        except KeyTaken as taken:
+            await child_keys.wait_for_run(conn, self._parent, job["id"], taken.run_id, expires_at)
+            return False
+        if child_id:
+            await child_keys.check_queued_child(conn, self._parent, child_id)
+            await conn.execute(_LINK, job["id"], child_id, None)
+            await start_jobs(conn, [job["id"]])
+        return bool(child_id)
+
+    async def _find_child(
+        self, job: Record, earlier: Record | None, expires_at: datetime | None
+    ) -> UUID | None:
+        """Start or resume a job's child and return it, or end the job with the result of an earlier one."""
         stored = await self._read_input(job)
         found, given = await self._select_workflow(job, stored)
-        timeout = self._options.timeout
+        # A child that replaces an earlier one does other work, or repeats what has been compensated.
+        seed = (earlier and earlier["key_seed"]) or self._seed
         links = RunLinks(
             parent_id=self._parent.id,
             parent_job_id=job["id"],
             depth=self._parent.depth + 1,
-            expires_at=job["now"] + timeout if timeout else None,
+            expires_at=expires_at,
             input_digest=digest_input(found.definition.as_json(), given.values),
+            key_seed=derive_seed(seed, self._step.step_id, job["identity"], job["generation"]),
         )
-        if not (earlier and await self._has_same_input(earlier, stored, links)):
-            child_id = await self._start_run(found, given, links)
-        elif earlier["status"] == JobStatus.COMPLETED:
-            await conn.execute(_LINK, job["id"], earlier["child_id"], earlier["copied_from"])
+        if earlier and earlier["child_id"] and not await self._has_same_input(earlier, stored, links):
+            earlier = None
+        if earlier and earlier["status"] == JobStatus.COMPLETED:
+            await self._conn.execute(_LINK, job["id"], earlier["child_id"], earlier["copied_from"])
             kept = {name: earlier[name] for name in ("result", "snapshot", "release")}
-            await end_jobs(conn, [JobEnding(job["id"], **kept)])
-            return False
-        else:
+            await end_jobs(self._conn, [JobEnding(job["id"], **kept)])
+            return None
+        latest = await child_keys.load_latest(
+            self._conn, self._parent, found.definition, given.values, needs_result=bool(self._options.result)
+        )
+        if earlier and (not latest or latest.id == earlier["last_id"]):
             target = None if earlier["parent_release"] == self._parent.release else found
-            child_id = await rerun.resume_child(conn, self._parent, earlier["last_id"], links, target)
-        await conn.execute(_LINK, job["id"], child_id, None)
-        await start_jobs(conn, [job["id"]])
-        return True
+            return await rerun.resume_child(self._conn, self._parent, earlier["last_id"], links, target)
+        if latest and latest.decide() is KeyUse.REUSE:
+            await child_keys.reuse_result(self._conn, self._parent, self._step.step_id, job["id"], latest.id)
+            return None
+        once = child_keys.derive_once_seed(self._parent.workspace_id, found.definition, given.values, latest)
+        return await self._start_run(found, given, replace(links, key_seed=once or links.key_seed))
 
     async def _has_same_input(self, earlier: Record, given: PassedInput, links: RunLinks) -> bool:
         """Return whether an earlier child had this input. Its version may have had other defaults."""
@@ -239,6 +287,7 @@ class _Starter:
             start.build_linked_request(self._parent, found, given, links),
             name=found.definition.name,
             trigger="parent",
+            reuse=False,  # `_find_child` has applied it.
         )
         return (await start.start_run(self._conn, request)).run_id
 

@@ -27,6 +27,7 @@ from runlane.registry.lifecycle.guards import (
 from runlane.registry.lifecycle.states import JobStatus, StepStatus
 from runlane.registry.lifecycle.waits import has_live_jobs
 from runlane.registry.policies.pauses import is_paused_sql
+from runlane_sdk._engine.job_specs import RESULT_REUSED
 from runlane_sdk._engine.linked_runs import MIN_WAIT
 from runlane_sdk._engine.run_state import ChainState, LiveJobs, RunState, StopRequest
 from runlane_sdk._engine.step_graph import (
@@ -39,6 +40,8 @@ from runlane_sdk._engine.step_graph import (
 
 _EXECUTED_IN: Final = "CASE WHEN s.copied_from IS NULL THEN s.run_id ELSE s.copied_from END"
 """The run that has the jobs of the step `s`. Under row-level security, no index would serve `coalesce`."""
+
+_IS_UNREAD: Final = "chain_id = h.chain_id AND run_id IS NULL"
 
 # The fields of `ChainState`, for the run `h`.
 _CHAIN: Final = f"""jsonb_build_object(
@@ -56,11 +59,16 @@ _CHAIN: Final = f"""jsonb_build_object(
   'has_next_input', EXISTS (
     SELECT FROM run_steps s WHERE s.run_id = h.id AND s.step_id = h.definition -> 'repeat' ->> 'step'
       AND EXISTS (SELECT FROM jobs WHERE run_id = {_EXECUTED_IN} AND step_id = s.step_id
-                    AND status = {COMPLETED} AND result <> 'null' {AS_LOOKUP}) {AS_LOOKUP}))"""
+                    AND status = {COMPLETED} AND result <> 'null' {AS_LOOKUP}) {AS_LOOKUP}),
+  'unread_steps', ARRAY(SELECT DISTINCT step_id FROM sent_values WHERE {_IS_UNREAD}),
+  'stranded_steps', ARRAY(
+    SELECT DISTINCT step_id FROM sent_values WHERE {_IS_UNREAD} AND start_request IS NULL),
+  'forced_undos', ARRAY(SELECT step_id FROM run_steps WHERE run_id = h.id AND is_forced))"""
 
 _RUN: Final = f"""
 SELECT h.id AS run_id, h.workspace_id, h.kind, h.status AS run_status, h.parent_id, h.chain_id,
-  h.blocked_reason, h.blocked_reasons, h.attended_until - statement_timestamp() AS attendance_left,
+  h.is_queued, h.blocked_reason, h.blocked_reasons,
+  h.attended_until - statement_timestamp() AS attendance_left,
   extract(epoch FROM h.expires_at - clock_timestamp())::float8 AS seconds_left,
   h.failure IS NOT NULL AS has_timed_out, (h.cancel_request -> 'is_timeout')::boolean AS is_pending_timeout,
   {is_paused_sql("h.workspace_id", "h.id", f"'{WORKFLOW_TOOLSET}'")} AS is_paused,
@@ -107,6 +115,11 @@ SELECT s.step_id, s.tool_id, s.status, s.tolerance, s.jobs_total, s.condition, s
   END AS has_unknown_outcome,
   s.condition = '{Condition.UNDO}' AND (s.closed_at IS NOT NULL OR s.is_over)
     AND {_has_job_sql("is_premature")} AS is_premature,
+  s.condition = '{Condition.UNDO}' AND s.status = '{StepStatus.FAILED}'
+    AND {_has_job_sql(f"reason = '{RESULT_REUSED}'")} AS is_contested,
+  s.condition = '{Condition.UNDO}' AND h.chain_id IS NOT NULL AND EXISTS (
+    SELECT FROM sent_values WHERE run_id = ANY (s.resumes || {_EXECUTED_IN}) AND undo_id = s.step_id
+    {AS_LOOKUP}) AS undoes_unread,
   s.tolerance IS NOT NULL AND (s.status = '{StepStatus.COMPLETED}' OR s.is_over)
     AND {_has_job_sql(f"status IN ({FAILED}, '{JobStatus.CANCELLED}')")} AS has_failed_jobs,
   s.warning, s.is_watched, s.is_over, c.*
@@ -187,5 +200,6 @@ def _build_run(rows: Sequence[Record]) -> StoredRun:
         has_timed_out=run["has_timed_out"],
         chain=ChainState(**run["chain"]) if run["chain"] else None,
         retained_steps=run["retained_steps"],
+        is_queued=run["is_queued"],
     )
     return StoredRun(state, run, step_rows)

@@ -1,12 +1,14 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The queue of values that have been sent to a `receive` step of a chain.
 
-A value leaves the queue in the transaction that completes the step with it. So each value is either received
-by exactly one run, or still listed as unread. All changes are made while the chain's latest run is locked.
+A value leaves the queue in the transaction that completes the step with it. If the chain ends first,
+the value's undo takes it over, or a person discards it. Until then it is listed as unread. All changes
+are made while the chain's latest run is locked.
 
 Source: `docs/guides/workflows/repeat.md`, "Send values to a chain".
 """
 
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
@@ -14,6 +16,10 @@ from uuid import UUID
 from sqlalchemy import func, literal_column, select
 from sqlalchemy.dialects.postgresql import JSONB
 
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, envelope
+from runlane.bridge.events.payloads.automation import RunPayload
+from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.offload import run_in_thread
 from runlane.core.read_models import described, read_model
@@ -27,7 +33,9 @@ from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
 from runlane.registry.runs.lookups import LockedRun
 from runlane.work.declared_types import Misfit
 from runlane.work.model import keep_floats
+from runlane_sdk._engine.advancement import ValueUndo
 from runlane_sdk._engine.linked_runs import MAX_UNREAD_VALUES, describe_full_queue, describe_other_value
+from runlane_sdk._engine.unread_values import describe_unread
 from runlane_sdk._values.json_schemas import list_schema_errors
 from runlane_sdk._values.untyped import add_tags, as_plain_json
 
@@ -39,13 +47,24 @@ SELECT {without_snapshot_sql("value")} = $5::text::jsonb FROM sent_values
 WHERE workspace_id = $1 AND chain_id = $2 AND step_id = $3 AND key = $4
 """
 _INSERT: Final = """
-INSERT INTO sent_values (workspace_id, chain_id, step_id, key, value, sent_by)
-VALUES ($1, $2, $3, $4, $5::text::jsonb, $6)
+INSERT INTO sent_values (workspace_id, chain_id, step_id, key, value, sent_by, run_key, start_request, run_id)
+VALUES ($1, $2, $3, $4, $5::text::jsonb, $6, $7, $8::text::jsonb, $9)
+"""
+_GIVE_TO_UNDO: Final = """
+UPDATE sent_values SET run_id = $1, undo_id = $3, start_request = NULL
+WHERE chain_id = $2 AND step_id = $4 AND run_id IS NULL AND NOT ($5 AND start_request IS NOT NULL)
+"""
+_DISCARD: Final = """
+UPDATE sent_values SET run_id = $1, is_discarded = true, start_request = NULL
+WHERE chain_id = $2 AND step_id = $3 AND run_id IS NULL
+"""
+_COUNT_UNDONE: Final = """
+SELECT step_id, undo_id, count(*) FROM sent_values WHERE run_id = $1 AND undo_id IS NOT NULL GROUP BY 1, 2
 """
 _REPLACE: Final = "UPDATE sent_values SET value = $2::text::jsonb WHERE id = $1"
 _TAKE: Final = """
 WITH taken AS (
-  UPDATE sent_values SET run_id = $1
+  UPDATE sent_values SET run_id = $1, start_request = NULL
   WHERE id = (SELECT id FROM sent_values WHERE chain_id = $3 AND step_id = $2 AND run_id IS NULL
               ORDER BY id LIMIT 1)
     AND (SELECT received IS NULL FROM run_steps WHERE run_id = $1 AND step_id = $2)
@@ -67,6 +86,19 @@ class UnreadValue:
     created_at: datetime
 
 
+@dataclass(frozen=True, slots=True)
+class Message:
+    """A value that is being sent."""
+
+    step_id: str
+    key: str
+    text: str
+    """The value as JSON, with its snapshot attached."""
+    sender: str | None
+    start_request: str | None = None
+    """The JSON of a `RunRequest`, which starts a new chain if this one completes without reading it."""
+
+
 def _is_unread(workspace_id: UUID, run_id: UUID) -> query.Condition:
     chain_id = select(job_histories.c.chain_id).filter_by(workspace_id=workspace_id, id=run_id)
     is_in_chain = sent_values.c.chain_id == chain_id.scalar_subquery()
@@ -81,13 +113,54 @@ async def has_key(conn: Connection, run: LockedRun, step_id: str, key: str, text
     return bool(is_same)
 
 
-async def add(
-    conn: Connection, run: LockedRun, step_id: str, key: str, text: str, sender: str | None
-) -> None:
-    """Queue a value, given as JSON text with its snapshot attached, or raise `step.queue_full`."""
-    if (await count_unread(conn, run.workspace_id, run.id)).get(step_id, 0) >= MAX_UNREAD_VALUES:
-        raise Conflict(describe_full_queue(step_id), code="step.queue_full")
-    await conn.execute(_INSERT, run.workspace_id, run.chain_id, step_id, key, text, sender)
+async def add(conn: Connection, run: LockedRun, message: Message) -> None:
+    """Queue a value, or raise `step.queue_full`. If the run does not repeat, only record it as received."""
+    if (await count_unread(conn, run.workspace_id, run.id)).get(message.step_id, 0) >= MAX_UNREAD_VALUES:
+        raise Conflict(describe_full_queue(message.step_id), code="step.queue_full")
+    await conn.execute(
+        _INSERT,
+        run.workspace_id,
+        run.chain_id or run.id,
+        message.step_id,
+        message.key,
+        message.text,
+        message.sender,
+        run.key,
+        message.start_request,
+        None if run.chain_id else run.id,
+    )
+
+
+async def pass_to_undo(conn: Connection, run_id: UUID, chain_id: UUID, undo: ValueUndo) -> None:
+    """Take unread values out of the queue, for an undo that is starting."""
+    await conn.execute(_GIVE_TO_UNDO, run_id, chain_id, undo.undo_id, undo.step_id, undo.spares_restarts)
+
+
+async def discard(conn: Connection, run: LockedRun, step_id: str) -> int:
+    """Take a step's unread values out of the queue of an ended chain, and return their number."""
+    return await query.execute(conn, _DISCARD, run.id, run.chain_id, step_id)
+
+
+async def report_unread(conn: Connection, run: LockedRun) -> None:
+    """Raise an alert if the last run of a chain has ended without reading all values."""
+    if not run.chain_id:
+        return
+    reasons = [
+        f"Unread signals for step {step_id} were passed to its compensation {undo_id}: {count:,}."
+        for step_id, undo_id, count in await conn.fetch(_COUNT_UNDONE, run.id)
+    ]
+    if counts := await count_unread(conn, run.workspace_id, run.id):
+        reasons.append(describe_unread(counts))
+    if reasons:
+        event = envelope(
+            EVENT_CATALOG.workflow.run.held,
+            RunPayload(run_id=run.id, name=run.name, kind=run.kind, reason=" ".join(reasons)),
+            workspace_id=run.workspace_id,
+            subject=names.run_subject(run.id),
+            ordinal="unread",
+            hops=run.hops,
+        )
+        await outbox.insert(conn, [event])
 
 
 async def take(conn: Connection, run_id: UUID, step_id: str, chain_id: UUID) -> None:

@@ -56,10 +56,10 @@ class Committer:
         """Return whether a successful work item needs its own transaction to store its result.
 
         Most results share a transaction with others. A result needs its own if the handler requested database
-        writes, events, or new work items of a kind that this worker does not run.
+        writes, events, runs, or new work items of a kind that this worker does not run.
         """
         has_other_kinds = any(spec.kind not in self.kinds for spec in message.follow_ups)
-        return bool(message.writes or message.events or has_other_kinds)
+        return bool(message.writes or message.events or message.run_starts or has_other_kinds)
 
     async def commit(
         self, item: InFlightItem, message: SuccessMessage, statements: Collection[str] = ()
@@ -111,6 +111,9 @@ class Committer:
         await enqueue_follow_ups(conn, [replace(success, follow_ups=follow_ups)])
         if message.events:
             await _publish(conn, item.claimed, message.events)
+        if message.run_starts:
+            starts = [(each.workflow, parse_storable(each.start, "input")) for each in message.run_starts]
+            await application_events.queue_runs(conn, workspace_id, starts, Chain.of(item.claimed.provenance))
         # If a writer swallowed a database error, COMMIT would roll back silently. This raises instead.
         await conn.execute("SELECT")
         return result

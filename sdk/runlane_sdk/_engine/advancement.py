@@ -30,6 +30,7 @@ from runlane_sdk._engine.step_graph import (
     StepStatus,
     decide_step_end,
 )
+from runlane_sdk._engine.unread_values import list_value_undos, spares_restarts
 
 
 class NextRun(StrEnum):
@@ -50,6 +51,16 @@ class RunEnd:
 
 
 @dataclass(frozen=True, slots=True)
+class ValueUndo:
+    """An undo that takes over the unread values of its `receive` step, so that no run can read them."""
+
+    undo_id: str
+    step_id: str
+    spares_restarts: bool
+    """Whether the values that are to start a new chain stay in the queue."""
+
+
+@dataclass(frozen=True, slots=True)
 class AdvancePlan:
     """The changes to make to a run, in the order of these fields. A plan that stops steps starts none."""
 
@@ -63,6 +74,7 @@ class AdvancePlan:
     cancellation: CancelPlan | None = None
     """The decision about the pending request to stop."""
     withdrawn: Sequence[StepStop] = ()
+    value_undos: Sequence[ValueUndo] = ()
     started: Sequence[Step] = ()
     unadmitted: Sequence[Step] = ()
     """The steps that were already running, and still lack jobs."""
@@ -87,11 +99,20 @@ def plan_advance(run: RunState) -> AdvancePlan:
     if withdrawn := plan_withdrawal(run):
         return replace(plan, withdrawn=withdrawn)
     ready = [] if run.lacks_exposures else ready_steps(run)
-    started = [replace(step, status=StepStatus.RUNNING) for step in ready]
+    taking = list_value_undos(run)
+    started = [
+        replace(step, status=StepStatus.RUNNING, undoes_unread=step.undoes_unread or step.step_id in taking)
+        for step in ready
+    ]
     return replace(
         plan,
         after=run.with_steps(started),
         is_last=all(step.task for step in started),  # Any other step may be over as soon as it has started.
+        value_undos=[
+            ValueUndo(step.step_id, step.needs[0], spares_restarts(run, step.step_id))
+            for step in started
+            if step.step_id in taking
+        ],
         started=started,
         unadmitted=[step for step in run.running if not (step.is_admitted or step.is_flowing)],
         end=_end_run(run),
@@ -135,7 +156,7 @@ def _needs_new_facts(run: RunState) -> bool:
     """Return whether what comes next depends on facts that the end of a step changes, or makes necessary."""
     may_call_off = any(step.unless for step in run.running)
     may_repeat = run.chain is not None and not run.has_open_steps
-    return may_call_off or may_repeat or is_stopping(run) or reads_exposures(run)
+    return may_call_off or may_repeat or run.is_queued or is_stopping(run) or reads_exposures(run)
 
 
 def _end_run(run: RunState) -> RunEnd | None:

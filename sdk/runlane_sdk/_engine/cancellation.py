@@ -202,7 +202,8 @@ def _plan_for_run(run: RunState, progress: _Progress, *, is_timeout: bool) -> Ca
     """Like `plan_cancellation`, without regard to the runs that may follow in its chain."""
     if can_complete(run.steps) and (plan := _plan_if_late(run, progress)):
         return plan
-    ordinary = [step for step in run.steps if step.is_open and not step.is_clean_up]
+    # A run that has not had its turn has nothing to clean up, and must not exceed its workflow's concurrency.
+    ordinary = [s for s in run.steps if s.is_open and not (s.undoes if run.is_queued else s.is_clean_up)]
     # A saga that is already stopping lets these steps end as they would have.
     spared = set() if can_complete(run.steps) else progress.whole
     stopped = [step.step_id for step in ordinary if not step.is_cancelling and step.step_id not in spared]

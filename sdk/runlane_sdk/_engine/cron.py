@@ -1,6 +1,7 @@
 """Cron expressions and their times. Daylight saving changes are handled as in RFC 5545 §3.3.5."""
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from itertools import islice
@@ -11,6 +12,8 @@ _SEARCH_DAYS: Final = 8 * 366
 """The search horizon for the next firing. February 29 can be eight years away."""
 
 _MAX_CLOCK_SHIFT_H: Final = 2
+
+MAX_BACKFILL_TIMES: Final = 1_000
 
 _FIELD: Final = re.compile(r"(\*|[0-9a-z]{1,3})(?:-([0-9a-z]{1,3}))?(?:/([0-9]{1,2}))?\Z")
 _MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
@@ -135,6 +138,39 @@ def find_next_time(calendar: Calendar, zone: tzinfo, after: datetime) -> datetim
             if found := min(islice(firsts, _MAX_CLOCK_SHIFT_H), default=None):
                 return found
     return None
+
+
+def list_backfill_times(
+    find_next: Callable[[datetime], datetime | None], zone: tzinfo, start: date, end: date, now: datetime
+) -> list[datetime]:
+    """Return a schedule's past times from `start` through `end`. A date stands for a whole day in `zone`.
+
+    `find_next` returns the schedule's first time after a given one.
+
+    Raises:
+        ValueError: A time has no zone, or the range has no past time or more than `MAX_BACKFILL_TIMES`.
+    """
+    first = start if isinstance(start, datetime) else datetime.combine(start, time.min, zone)
+    last = end if isinstance(end, datetime) else datetime.combine(end, time.max, zone)
+    if not (first.tzinfo and last.tzinfo):
+        raise ValueError(
+            f"The range from {start} to {end} has a time without a zone. Add one, or pass dates."
+        )
+    if first.year < 1970:
+        raise ValueError(f"The range starts at {start}. Start in 1970 or later.")
+    times: list[datetime] = []
+    found = find_next(min(first, now).astimezone(UTC) - timedelta(microseconds=1))
+    while found and first <= found <= min(last, now):
+        if len(times) == MAX_BACKFILL_TIMES:
+            raise ValueError(
+                f"The range from {start} to {end} has more than {MAX_BACKFILL_TIMES:,} scheduled times. End "
+                f"it at {times[-1].isoformat()}, and backfill the rest separately."
+            )
+        times.append(found)
+        found = find_next(found)
+    if not times:
+        raise ValueError(f"The schedule has no past time from {start} to {end}. Choose another range.")
+    return times
 
 
 def _has_day(calendar: Calendar, day: date) -> bool:

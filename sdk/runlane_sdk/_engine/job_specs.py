@@ -27,6 +27,9 @@ NO_LIST: Final = "no_list"
 OUTCOME_UNKNOWN: Final = "outcome_unknown"
 """The failure reason of an undo's job that did not run, because the outcome of its step is unknown."""
 
+RESULT_REUSED: Final = "result_reused"
+"""The failure reason of an undo's job that did not run, because another run relies on the child's result."""
+
 FIRST_SUBJECT: Final = UUID(int=1)
 """The subject of a list's first element, and of a job that stands for something missing."""
 
@@ -45,6 +48,29 @@ def identify_elements(texts: Iterable[str]) -> list[str]:
 def derive_key(seed: UUID, step_id: str, identity: str) -> str:
     """Return a job's idempotency key. `identity` is empty in a step that runs once."""
     return str(uuid5(seed, f"{step_id}/{identity}"))
+
+
+def derive_seed(seed: UUID, *place: object) -> UUID:
+    """Return the seed of the idempotency keys of a child or an iteration, given that of its origin.
+
+    If Runlane starts such a run again after a restore, it gets a new ID, but must get the same keys. `place`
+    tells it from all other runs that stem from the same seed.
+    """
+    return uuid5(seed, "#" + "/".join(map(str, place)))
+
+
+def build_unread_spec(chain_id: UUID, step_id: str, message_key: str, position: int) -> dict[str, Any]:
+    """Return the spec of the job that undoes a value which its chain has not read."""
+    return {"position": position, "key": derive_key(chain_id, step_id, message_key), "is_unread": True}
+
+
+def build_reused_spec(step_id: str, child_id: UUID) -> dict[str, Any]:
+    """Return what an undo's spec gains if another run has reused a child that it would take back."""
+    error = (
+        f"Another run has reused the result of the child '{child_id}', so step {step_id!r} was not "
+        "compensated. To compensate it anyway, rerun from this step. To let it stand, settle this step."
+    )
+    return {"reason": RESULT_REUSED, "error": error}
 
 
 @dataclass(frozen=True, slots=True)

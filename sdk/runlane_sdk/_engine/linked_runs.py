@@ -46,6 +46,10 @@ KEY_REQUIRED: Final = (
     "message, such as the ID of a webhook delivery, so that sending it again does not count twice."
 )
 
+SIGNAL_NEEDS_KEY: Final = (
+    "A signal that can start a run is sent to a key, but this run would have none. Give the workflow a key."
+)
+
 
 @dataclass(frozen=True, slots=True)
 class PassedInput:
@@ -162,6 +166,13 @@ def describe_other_value(step_id: str, key: str) -> str:
     return f"Step '{step_id}' was already sent another value with the key {key!r}. Use a new key."
 
 
+def describe_ended_key(run_id: UUID, key: str) -> str:
+    return (
+        f"Run '{run_id}' with the key {key!r} has ended, and its workflow runs each key only once, so the "
+        "value was not kept. Use a new key, or rerun that run."
+    )
+
+
 def describe_full_queue(step_id: str) -> str:
     return f"Step '{step_id}' has {MAX_UNREAD_VALUES:,} unread values. Send this one again when it has fewer."
 
@@ -169,6 +180,11 @@ def describe_full_queue(step_id: str) -> str:
 def count_burst(burst_length: int, *, has_waited: bool) -> int:
     """Return the `burst_length` of a chain's next run: how many runs have followed without a wait."""
     return 1 if has_waited else burst_length + 1
+
+
+def describe_turn(concurrency: object, per: object) -> str:
+    limit = f"concurrency={concurrency}" + (f", per={per}" if per else "")
+    return f"Waiting for earlier runs to end, because the workflow has {limit}"
 
 
 def describe_runaway(max_burst: int) -> str:

@@ -34,13 +34,19 @@ class RerunPlan:
     """The repeated steps that are to have their effect again. They get new idempotency keys, and a
     `receive` step needs a new value."""
     forced: str | None = None
-    """An undo that runs for the unknown outcomes too, although it does not declare that it handles them."""
+    """An undo that a person has named, so that it also takes back what it would leave alone: unknown outcomes
+    that it does not declare to handle, children that another run has reused, and unread values."""
     only_undoes: bool = False
     """Whether it runs owed undos, and nothing else."""
 
 
 def plan_rerun(
-    steps: Sequence[Step], from_step: str | None = None, *, failed: bool = False, pivots: Collection[str] = ()
+    steps: Sequence[Step],
+    from_step: str | None = None,
+    *,
+    failed: bool = False,
+    pivots: Collection[str] = (),
+    unread_steps: Collection[str] = (),
 ) -> RerunPlan:
     """Decide what a rerun of an ended run repeats.
 
@@ -51,6 +57,8 @@ def plan_rerun(
 
     The undos that a pivot has held back run only if `from_step` is one of them. Any other rerun goes forward,
     and keeps their steps. A pivot that has taken effect is repeated only if it is `from_step` or in `pivots`.
+
+    If `from_step` is the undo of one of `unread_steps`, it takes back the values that the chain has not read.
 
     Raises:
         ApiError: `run.not_undone`; `step.undo` if `from_step` is an undo that is not owed; `run.not_failed`;
@@ -64,8 +72,12 @@ def plan_rerun(
         raise build_invalid(detail, "step.not_pivot", "pivots")
     loose = find_loose_ends(steps)
     due = [key for key in loose.owed_undos if key not in loose.held_undos or from_step in loose.held_undos]
+    takes_unread = from_step is not None and by_id[from_step].undoes in unread_steps
     if due:
-        return _plan_owed_undos(steps, due, from_step, failed=failed)
+        plan = _plan_owed_undos(steps, due, from_step, failed=failed)
+        return replace(plan, forced=from_step) if takes_unread else plan
+    if from_step and takes_unread and not by_id[from_step].is_settled:
+        return RerunPlan({from_step}, resumed={from_step}, forced=from_step, only_undoes=True)
     standing = {by_id[key].needs[0]: key for key in loose.held_undos}
     if from_step or failed:
         plan = _plan_part(steps, from_step, failed=failed, retries_tolerated=failed and not standing)
@@ -157,7 +169,9 @@ def _plan_owed_undos(
         key not in unhandled or (step.has_results and not by_id[key].is_partial) for key, step in owed.items()
     )
     if from_step in owed or (from_step is None and failed and can_retry):
-        forced = from_step if from_step in unhandled else None
+        forced = (
+            from_step if from_step and (from_step in unhandled or by_id[from_step].is_contested) else None
+        )
         return RerunPlan(set(owed), resumed=set(owed), forced=forced, only_undoes=True)
     key = next(iter(owed))
     detail = (

@@ -14,7 +14,15 @@ from runlane_sdk._engine.definitions.model import Definition
 from runlane_sdk._engine.handovers import PastWork, plan_handover
 from runlane_sdk._engine.refusals import build_conflict, build_invalid
 from runlane_sdk._engine.rerun_plans import RerunPlan, plan_rerun
-from runlane_sdk._engine.step_graph import LooseEnds, Step, StepStatus, find_loose_ends, list_undone
+from runlane_sdk._engine.step_graph import (
+    LooseEnds,
+    Step,
+    StepStatus,
+    can_complete,
+    find_loose_ends,
+    list_undone,
+)
+from runlane_sdk.errors import ApiError
 
 HAS_NEWER: Final = "run.has_newer"
 
@@ -61,6 +69,8 @@ class EndedRun:
     """Set if it has been rerun before. It can then run only its `retained_undos`."""
     retained_undos: Collection[str] = ()
     """The undos that a late success has made it owe since then."""
+    unread_steps: Collection[str] = ()
+    """If it is the last run of a chain, the `receive` steps for which values are still waiting."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,11 +127,17 @@ def decide_rerun(run: EndedRun, request: RerunRequest) -> Rerun:
     if run.successor_id:  # The successor has taken over all other debts.
         taken_over = set(find_loose_ends(steps).owed_undos).difference(run.retained_undos)
         steps = [replace(step, is_settled=True) if step.step_id in taken_over else step for step in steps]
-    plan = plan_rerun(steps, request.from_step, failed=request.failed, pivots=request.pivots)
+    plan = plan_rerun(
+        steps, request.from_step, failed=request.failed, pivots=request.pivots, unread_steps=run.unread_steps
+    )
     if not plan.only_undoes:
         require_rerunnable(run.id, run.successor_id, has_ended=True)
         _check_links(run, request)
     undone = list_undone(run.steps)
+    if plan.forced and can_complete(steps):  # The work of a completed run stands, apart from its leftovers.
+        run = replace(
+            run, steps=[replace(s, is_partial=True) if s.step_id == plan.forced else s for s in run.steps]
+        )
     return Rerun(
         plan,
         [_inherit(step, run.executions.get(step.step_id), plan, undone) for step in run.steps],
@@ -211,8 +227,8 @@ class NewerRun:
             raise build_conflict(detail, "run.superseded")
         if not is_confirmed:
             detail = (
-                f"{problem} If that has not done the same work, rerun this run by itself and confirm "
-                "that, for example with `--yes`."
+                f"{problem} If that has not done the same work, rerun this run or its parent alone "
+                "and confirm that, for example with `--yes`."
             )
             raise build_conflict(detail, HAS_NEWER)
 
@@ -230,8 +246,18 @@ def require_settleable(run_id: UUID, step_id: str, successor_id: UUID | None, *,
         raise build_conflict(detail, "run.has_successor")
 
 
-def check_settlement(step_id: str, loose: LooseEnds, *, has_outcome: bool) -> None:
-    """Raise unless a step is an owed undo or, if a person gives its outcome, a pivot that lacks one."""
+def check_settlement(step: Step, loose: LooseEnds, *, has_outcome: bool, child_id: UUID | None) -> None:
+    """Raise unless a step is an owed undo or, if a person gives its outcome, a pivot that lacks one.
+
+    `child_id` is a descendant of the run that needs a person.
+    """
+    step_id = step.step_id
+    if step.is_child:
+        where = (
+            f"Settle the step in the child '{child_id}'." if child_id else "No child has anything to settle."
+        )
+        detail = f"Step '{step_id}' runs a child workflow, whose steps are settled where they ran. {where}"
+        raise build_conflict(detail, "step.is_child")
     if has_outcome and step_id not in loose.unknown_pivots:
         others = ", ".join(loose.unknown_pivots) or "none"
         detail = f"Step '{step_id}' is not a pivot with an unknown outcome. The run has: {others}."
@@ -262,3 +288,12 @@ def select_element(step_id: str, unknown: Sequence[Sequence[UUID]], job_id: UUID
         )
         raise build_invalid(detail, "step.outcome", "job")
     return matches[0]
+
+
+def refuse_result(step_id: str, result: object, wanted: str) -> ApiError:
+    """Build the error for a recorded result that does not have the type which the step's function returns."""
+    detail = (
+        f"Step '{step_id}' returns {wanted}, but the result is {result!r:.80}. Pass what it would have "
+        "returned."
+    )
+    return build_invalid(detail, "step.value", "result")

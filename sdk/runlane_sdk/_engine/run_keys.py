@@ -63,7 +63,7 @@ def digest_input(definition: Mapping[str, Any], values: Mapping[str, object]) ->
 
 
 def _normalize(value: object, schema: object, models: Mapping[str, Any]) -> object:
-    rules = _resolve(schema, models)
+    rules = resolve_schema(schema, models)
     if isinstance(value, Mapping):
         fields = {}
         for name, item in value.items():
@@ -71,7 +71,7 @@ def _normalize(value: object, schema: object, models: Mapping[str, Any]) -> obje
             plain = _normalize(item, field, models)
             has_default = isinstance(field, dict) and "default" in field
             # Without the models, a default that contains itself cannot recurse for ever.
-            if not has_default or plain != _normalize(field["default"], _resolve(field, models), {}):
+            if not has_default or plain != _normalize(field["default"], resolve_schema(field, models), {}):
                 fields[name] = plain
         return fields
     if isinstance(value, list):
@@ -82,7 +82,7 @@ def _normalize(value: object, schema: object, models: Mapping[str, Any]) -> obje
     if value is None or isinstance(value, bool):
         return value
     # pydantic writes a Decimal as a string, and declares it as a number or a string.
-    is_decimal = any(_resolve(each, models).get("type") == "number" for each in rules.get("anyOf", ()))
+    is_decimal = any(resolve_schema(each, models).get("type") == "number" for each in rules.get("anyOf", ()))
     if not isinstance(value, str) or is_decimal:
         with suppress(ArithmeticError):
             number = Decimal(str(value))
@@ -90,7 +90,7 @@ def _normalize(value: object, schema: object, models: Mapping[str, Any]) -> obje
     return f"text {_apply_format(value, rules)}"
 
 
-def _resolve(schema: object, models: Mapping[str, Any]) -> dict[str, Any]:
+def resolve_schema(schema: object, models: Mapping[str, Any]) -> dict[str, Any]:
     """Return the rules of a value that is not null, looking through an optional type and a reference."""
     if isinstance(schema, dict):
         choices = [each for each in schema.get("anyOf", ()) if each != {"type": "null"}]

@@ -59,6 +59,12 @@ class ChainState:
     burst_length: int = 1
     """How many runs have followed each other without a wait, up to this one."""
     max_burst: int = 1
+    unread_steps: Sequence[str] = ()
+    """The `receive` steps for which values are waiting."""
+    stranded_steps: Sequence[str] = ()
+    """Those of them with a value that would not start a new chain if this one completed."""
+    forced_undos: Sequence[str] = ()
+    """The undos that a person has chosen to run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +94,13 @@ class RunState:
     """Whether hosts that it has scanned still wait to be matched. Loaded if `reads_exposures` says so."""
     retained_steps: Sequence[str] | None = None
     """If a rerun has taken over its loose ends, the steps that a late success has since left to a person."""
+    is_queued: bool = False
+    """Whether it waits for its turn under its workflow's `concurrency`. Until then, only undos can start."""
+
+    @property
+    def needs_turn(self) -> bool:
+        """Whether it has any work besides undos. A queued run without such work leaves the queue."""
+        return any(step.is_open and not step.undoes for step in self.steps)
 
     @property
     def loose_ends(self) -> LooseEnds:
@@ -121,9 +134,10 @@ def decide_run_end(run: RunState) -> RunVerb | None:
     if run.has_open_steps:
         return None
     steps = [step for step in run.steps if not step.is_partial]
-    loose = find_loose_ends(steps)
-    if any(has_failed(step, has_timed_out=run.has_timed_out) for step in steps) or loose.owed_undos:
+    is_owing = bool(find_loose_ends(steps).owed_undos)
+    if is_owing or any(has_failed(step, has_timed_out=run.has_timed_out) for step in steps):
         return RunVerb.FAIL
     if can_complete(steps):
         return RunVerb.COMPLETE
-    return RunVerb.FAIL if loose.unknown_pivots else RunVerb.CANCEL
+    is_half_done = any(step.is_pivot and step.has_unknown_outcome for step in steps)
+    return RunVerb.FAIL if is_half_done else RunVerb.CANCEL

@@ -18,6 +18,7 @@ from runlane_sdk._engine.step_graph import (
     list_undos_to_hold,
     map_upstream,
 )
+from runlane_sdk._engine.unread_values import list_value_undos
 
 
 def ready_steps(run: RunState) -> list[Step]:
@@ -41,6 +42,7 @@ class _Starts:
 
     def __init__(self, run: RunState) -> None:
         steps = run.steps
+        self._run = run
         self._has_timed_out = run.has_timed_out
         self._steps = {step.step_id: step for step in steps}
         self._above = map_upstream(steps, steps)
@@ -58,11 +60,15 @@ class _Starts:
                 if self._is_unreachable(step):
                     starts[step.step_id] = False
                     self._steps[step.step_id] = replace(step, status=StepStatus.SKIPPED)
-                elif self._has_upstream_ended(step) and (step.is_clean_up or not self._is_stopping):
+                elif self._may_start(step):
                     starts[step.step_id] = True
             if self._lacks_approval(self._steps[step.step_id]):
                 self._unapproved.add(step.step_id)
         return starts | self._decide_undos()
+
+    def _may_start(self, step: Step) -> bool:
+        is_held_back = self._run.is_queued or (self._is_stopping and not step.is_clean_up)
+        return not is_held_back and self._has_upstream_ended(step)
 
     def _upstream(self, step: Step) -> list[Step]:
         return [self._steps[each] for each in self._above[step.step_id]]
@@ -115,10 +121,12 @@ class _Starts:
             return {}  # Until then, the run may yet fail, and a step may yet use what would be undone.
         held = list_undos_to_hold(steps)
         undos = {step.undoes: step for step in steps if step.undoes and step.is_open and step not in held}
+        taking = list_value_undos(replace(self._run, steps=steps))
+        unread = {key for key, undo in undos.items() if undo.undoes_unread or undo.step_id in taking}
         if self._can_complete:  # No step has used a leftover, so these need no order.
             waiting = {key: undo for key, undo in undos.items() if undo.status is StepStatus.WAITING}
-            return {undo.step_id: self._steps[key].has_leftovers for key, undo in waiting.items()}
-        due = {key for key in undos if self._steps[key].has_effect}
+            return {u.step_id: self._steps[key].has_leftovers or key in unread for key, u in waiting.items()}
+        due = unread | {key for key in undos if self._steps[key].has_effect}
         starts = {}
         for key, undo in undos.items():
             must_wait = key in due and any(key in self._above[other] for other in due)

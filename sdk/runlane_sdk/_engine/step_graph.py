@@ -115,6 +115,10 @@ class Step:
     """Whether it is an undo that takes back only its step's leftovers, in a run that completes."""
     unless: str | None = None
     """The step whose end calls this one off."""
+    undoes_unread: bool = False
+    """Whether it is an undo that has taken over values which its chain has not read."""
+    is_contested: bool = False
+    """Whether it is an undo that has left a child alone, because another run has reused its result."""
     duration_s: float | None = field(default=None, compare=False)
     """The time from its start to its end, for display. No rule depends on it."""
 
@@ -157,8 +161,9 @@ class Step:
         """Whether it has had an effect, or may have."""
         if self.is_receive or self.is_pivot:
             return self.has_results or self.has_unknown_outcome
-        # With a tolerance or with kept jobs, a step can complete although no task of its own did.
-        is_whole = self.status is StepStatus.COMPLETED and self.tolerance is None and not self.is_resumed
+        # With a tolerance, kept jobs or a reused child, a step can complete without any work of its own.
+        is_own = self.tolerance is None and not (self.is_resumed or self.is_child)
+        is_whole = self.status is StepStatus.COMPLETED and is_own
         return is_whole or self.has_results or self.has_unknown_outcome
 
     @property
@@ -314,7 +319,10 @@ class LooseEnds:
     held_undos: list[str]
     """The owed undos that a pivot has held back. A rerun that completes the run cancels these debts."""
     unknown_pivots: list[str]
-    """The pivots that may or may not have taken effect. Within a tolerance, the run still completes."""
+    """The pivots that may or may not have taken effect. Within a tolerance, the run still completes.
+
+    A child step is never among them. Its pivot is listed, and settled, in the child that has run it.
+    """
 
     def limit_to(self, step_ids: Collection[str]) -> "LooseEnds":
         lists = (self.owed_undos, self.held_undos, self.unknown_pivots)
@@ -323,6 +331,7 @@ class LooseEnds:
 
 def find_loose_ends(steps: Sequence[Step]) -> LooseEnds:
     standing = {step.step_id for step in steps if step.has_effect}
+    standing.update(step.needs[0] for step in steps if step.undoes_unread)
     unfinished = (step for step in steps if step.status in UNSUCCESSFUL or step.is_premature)
     owed = [step.step_id for step in unfinished if step.undoes in standing and not step.is_settled]
     held = []
@@ -330,7 +339,7 @@ def find_loose_ends(steps: Sequence[Step]) -> LooseEnds:
     if any(step.is_pivot and (step.has_effect or step.is_settled) for step in steps):
         reactions = list_reactions(steps)
         held = [s.step_id for s in _list_protected(steps) if s.step_id in owed and s.undoes not in reactions]
-    unknown = [step.step_id for step in steps if step.is_pivot and step.has_unknown_outcome]
+    unknown = [s.step_id for s in steps if s.is_pivot and s.has_unknown_outcome and not s.is_child]
     return LooseEnds(owed, held, unknown)
 
 

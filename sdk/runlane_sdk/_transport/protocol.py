@@ -40,8 +40,10 @@ from runlane_sdk.effects import (
     MAX_DEPENDENCIES,
     MAX_EVENT_BYTES,
     MAX_EVENTS,
+    MAX_FOLLOW_UP_BYTES,
     MAX_FOLLOW_UPS,
     MAX_KEY_LENGTH,
+    MAX_RUN_STARTS,
     MAX_START_DELAY,
     MAX_USAGE_COUNTERS,
     MAX_WRITES,
@@ -241,6 +243,13 @@ class WriteSpec(Payload):
     args: str
 
 
+class RunStartSpec(Payload):
+    """A run that a handler has asked for. `start` is the JSON of a `RunStart`."""
+
+    workflow: Annotated[str, Field(min_length=1, max_length=100)]
+    start: Annotated[str, Field(max_length=MAX_FOLLOW_UP_BYTES)]
+
+
 class EventSpec(Payload):
     """A custom event that a handler emits: its name, and its data as JSON text."""
 
@@ -292,6 +301,7 @@ class SuccessMessage(_ResultMessage):
     follow_ups: Annotated[tuple[FollowUpSpec, ...], Field(max_length=MAX_FOLLOW_UPS)] = ()
     writes: Annotated[tuple[WriteSpec, ...], Field(max_length=MAX_WRITES)] = ()
     events: Annotated[tuple[EventSpec, ...], Field(max_length=MAX_EVENTS)] = ()
+    run_starts: Annotated[tuple[RunStartSpec, ...], Field(max_length=MAX_RUN_STARTS)] = ()
     result: Annotated[str, Field(max_length=MAX_VALUE_BYTES + 2 * MAX_SNAPSHOT_BYTES)] = "null"
     """JSON text. That of a step can have a snapshot attached, whose quotes are escaped."""
 
@@ -302,7 +312,7 @@ class SuccessMessage(_ResultMessage):
         This is true if the process must be replaced. It is also true if the handler requested new items,
         database writes or events, because the worker may have to commit those first.
         """
-        return bool(self.retire or self.follow_ups or self.writes or self.events)
+        return bool(self.retire or self.follow_ups or self.writes or self.events or self.run_starts)
 
 
 class FailureMessage(_ResultMessage):
@@ -412,6 +422,7 @@ def build_success(result: str, effects: AttemptEffects) -> SuccessMessage:
         follow_ups=tuple(map(build_follow_up, effects.follow_ups)),
         writes=tuple(WriteSpec(name=name, args=args) for name, args in effects.writes),
         events=tuple(EventSpec(name=name, data=data) for name, data in effects.events),
+        run_starts=tuple(RunStartSpec(workflow=name, start=start) for name, start in effects.run_starts),
     )
 
 

@@ -32,7 +32,7 @@ from runlane_sdk._values.snapshots import detach_snapshot
 from runlane_sdk._values.untyped import add_tags
 from runlane_sdk._values.values import dump_plain
 from runlane_sdk.client import CANCEL, FIND_KEY, GET_ITEM, QUEUE_OVERRIDES, EnqueueOptions, ItemHandle
-from runlane_sdk.effects import REPEATED_DEPENDENCY, ArgsT, AttemptEffects, FollowUp, Function, ResultT
+from runlane_sdk.effects import REPEATED_DEPENDENCY, ArgsT, AttemptEffects, Function, ResultT
 from runlane_sdk.errors import InvalidInput, PermanentError, Skip, WorkFailed, is_skip
 from runlane_sdk.handlers import GET_RESULTS, CurrentItem, HandlerContext, WorkHandler, use_context
 from runlane_sdk.hooks import attempt_hooks, run_hooks
@@ -41,9 +41,10 @@ from runlane_sdk.models import Finding, Host, Run, Service, WorkItem
 from runlane_sdk.runner.step_payloads import read_step_payload
 from runlane_sdk.runs import ChildRef, RunHandle, StepRef, get_step_id
 from runlane_sdk.steps import GET_JOB_RESULTS, GET_STEP, JobResult, Step, StepTask
-from runlane_sdk.testing._api import InlineApi, read_definition
+from runlane_sdk.testing._api import InlineApi
 from runlane_sdk.testing._runs import get_handler
 from runlane_sdk.testing._snoozes import InlineSnoozes
+from runlane_sdk.testing._starts import read_definition
 from runlane_sdk.testing._store import RunStore
 from runlane_sdk.testing._tasks import Fault, StepKey, TaskRunner
 from runlane_sdk.testing._waits import end_retest
@@ -66,6 +67,7 @@ class RecordedAttempt:
     follow_ups: list[tuple[str, Any]]  # Kind and payload.
     events: list[tuple[str, Any]]  # Name and data.
     writes: list[tuple[str, Any]]  # SQL or writer name, and arguments.
+    run_starts: list[tuple[str, Any]]  # Name and input of each workflow that it starts as a follow-up.
 
 
 @dataclass
@@ -150,7 +152,7 @@ class InlineQueue:
         self._api = InlineApi(self._runs, self._tasks.run_next)
         self._items: dict[UUID, WorkItem] = {}
         self._keys: dict[str, UUID] = {}
-        self._follow_ups: deque[Sequence[FollowUp]] = deque()  # One entry per attempt.
+        self._follow_ups: deque[AttemptEffects] = deque()
         self._wait = wait
         self.workspace_id = uuid4()
         self._functions: dict[str, Callable[[str], str]] = {}
@@ -382,13 +384,20 @@ class InlineQueue:
         return [self._attempt(handler, to_json(payload, "payload"), options) for payload in payloads]
 
     def run_follow_ups(self) -> None:
-        """Run the follow-ups requested so far, and theirs, until none is left. Delays are ignored."""
+        """Run the follow-ups requested so far, and theirs, until none is left. Delays are ignored.
+
+        A workflow whose key is taken starts as soon as the test lets the key's run end.
+        """
         while self._follow_ups:
             ids: list[UUID] = []
-            for each in self._follow_ups.popleft():
+            effects = self._follow_ups.popleft()
+            for each in effects.follow_ups:
                 options: Any = {name: value for name, value in asdict(each.options).items() if value}
                 options["after"] = [dep if isinstance(dep, UUID) else ids[dep.index] for dep in each.after]
                 ids.append(self._attempt(WorkHandler.declared[each.kind], each.payload, options).id)
+            for name, start in effects.run_starts:
+                self._api.waiting.follow_ups.append({"definition": name, **json.loads(start)})
+                self._api.advance()
 
     def _attempt(self, kind: WorkHandler[Any], text: str, options: EnqueueOptions) -> ItemHandle[Any]:
         key = options.get("key", "")
@@ -458,9 +467,10 @@ class InlineQueue:
                 follow_ups=[(each.kind, _parse_payload(each.payload)) for each in success.follow_ups],
                 events=[(each.name, json.loads(as_stored(each.data))) for each in success.events],
                 writes=[(each.name, json.loads(each.args)) for each in success.writes],
+                run_starts=[(each.workflow, json.loads(each.start)["input"]) for each in success.run_starts],
             )
         )
-        self._follow_ups.append(effects.follow_ups)
+        self._follow_ups.append(effects)
         return result
 
     def _get_item(self, item_id: UUID) -> WorkItem:

@@ -5,14 +5,17 @@ from typing import Final, cast
 
 from runlane_sdk._engine import linked_runs
 from runlane_sdk._engine.advancement import AdvancePlan, NextRun, RunEnd, list_waits, plan_advance
+from runlane_sdk._engine.cancellation import StepStop
 from runlane_sdk._engine.linked_runs import PassedInput
 from runlane_sdk._engine.run_state import ChainState, RunState, StopRequest
 from runlane_sdk._engine.step_graph import RunVerb, Step, StepStatus, is_called_off
 from runlane_sdk.errors import InvalidInput, PermanentError
+from runlane_sdk.testing._chains import InlineChain
 from runlane_sdk.testing._children import copy_child_outcomes, start_children
 from runlane_sdk.testing._jobs import admit_jobs, copy_reports
 from runlane_sdk.testing._runs import InlineRun, Outcome, Program, Stop
-from runlane_sdk.testing._states import load_state
+from runlane_sdk.testing._starts import restart_chain
+from runlane_sdk.testing._states import load_state, load_steps
 from runlane_sdk.testing._stops import apply_cancellation, cancel_children, load_work, stop_run, stop_steps
 from runlane_sdk.testing._store import RunStore
 from runlane_sdk.testing._waits import check_timer
@@ -23,6 +26,7 @@ _RUN_ENDS: Final = {RunVerb.COMPLETE: "completed", RunVerb.FAIL: "failed", RunVe
 def advance_run(store: RunStore, run: InlineRun) -> None:
     """Make every change to a run that is possible before another task ends."""
     while run.is_open:
+        _take_turn(store, run)
         for step in run.steps.values():
             if step.status is StepStatus.RUNNING:
                 copy_reports(run, step)
@@ -32,6 +36,18 @@ def advance_run(store: RunStore, run: InlineRun) -> None:
         # A step can be over as soon as it has its jobs.
         if plan.is_last and not plan.started:
             return
+
+
+def _take_turn(store: RunStore, run: InlineRun) -> None:
+    if not run.is_queued:
+        return
+    rivals = store.list_rivals(run)
+    queued = [each for each in rivals if each.is_queued]
+    if not load_state(run, store.world.now).needs_turn:
+        run.concurrency_key = None
+    elif queued[0] is not run or len(rivals) - len(queued) >= (run.program.definition.concurrency or 0):
+        return
+    run.begin(store.world.now)
 
 
 def _check_waits(store: RunStore, run: InlineRun) -> RunState:
@@ -70,6 +86,8 @@ def _apply_plan(store: RunStore, run: InlineRun, plan: AdvancePlan) -> None:
     if plan.cancellation and run.pending_stop:
         apply_cancellation(store, run, plan.cancellation, run.pending_stop)
     stop_steps(store, run, plan.withdrawn)
+    for undo in plan.value_undos:
+        run.steps[undo.undo_id].unread += cast("InlineChain", run.links.chain).take_for_undo(undo)
     for started in plan.started:
         step = run.steps[started.step_id]
         step.status = StepStatus.RUNNING
@@ -81,6 +99,8 @@ def _apply_plan(store: RunStore, run: InlineRun, plan: AdvancePlan) -> None:
         _continue_chain(store, run, plan.end, cast("ChainState", plan.after.chain))
     elif plan.end:
         store.close_run(run, _RUN_ENDS[plan.end.verb], plan.end.loose_ends)
+        if run.links.chain and plan.end.verb is RunVerb.COMPLETE:
+            restart_chain(store, run.links.chain)
 
 
 def _continue_chain(store: RunStore, run: InlineRun, end: RunEnd, chain: ChainState) -> None:
@@ -109,8 +129,14 @@ def _continue_chain(store: RunStore, run: InlineRun, end: RunEnd, chain: ChainSt
     )
     store.close_run(run, _RUN_ENDS[end.verb], end.loose_ends)
     run.next = store.add_run(program, run.key, links, given.validation)
+    if run.next.is_queued and run.next.concurrency_key == run.concurrency_key:  # The chain keeps its turn.
+        run.next.begin(store.world.now)
     if end.next_run is NextRun.TIME_OUT:
         run.next.timeout = linked_runs.CHAIN_TIMED_OUT
-    if end.next_run is not NextRun.START:
-        reason = run.chain_stop.reason if run.chain_stop else run.next.timeout
+    if end.next_run is NextRun.START:
+        return
+    reason = run.chain_stop.reason if run.chain_stop else run.next.timeout
+    if chain.unread_steps:  # It has to deal with those values.
+        stop_steps(store, run.next, [StepStop(s.step_id) for s in load_steps(run.next) if not s.undoes])
+    else:
         stop_run(store, run.next, Stop(StopRequest.FORCE, reason))

@@ -3,58 +3,30 @@
 Like the server, it only loads values, asks the pure rules in `runlane_sdk._engine`, and applies their plans.
 """
 
-import json
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from datetime import datetime
-from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from runlane_sdk._engine.definitions.children import check_children, list_called
-from runlane_sdk._engine.definitions.environment import Environment
 from runlane_sdk._engine.definitions.inputs import check_input_size
-from runlane_sdk._engine.definitions.model import Definition, check_key, check_options_size
-from runlane_sdk._engine.definitions.parser import parse_definition
-from runlane_sdk._engine.input_types import InputValidation
+from runlane_sdk._engine.definitions.model import check_key
 from runlane_sdk._engine.refusals import build_invalid
 from runlane_sdk._engine.reruns import RerunRequest
 from runlane_sdk._engine.run_state import StopRequest
 from runlane_sdk._engine.step_graph import WorkflowTool
 from runlane_sdk._values.codec import to_json
 from runlane_sdk._values.json_limits import MAX_REQUEST_BYTES, check_complexity
-from runlane_sdk._values.round_trip import store
-from runlane_sdk._values.untyped import add_tags
 from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.testing._advance import advance_run
 from runlane_sdk.testing._children import list_open_children
-from runlane_sdk.testing._reruns import rerun_run, settle_step
-from runlane_sdk.testing._runs import TIMEOUT, InlineRun, InlineStep, Job, Program, RunLinks, Stop
+from runlane_sdk.testing._reruns import find_unsettled_child, rerun_run, settle_step
+from runlane_sdk.testing._runs import TIMEOUT, InlineRun, InlineStep, Job, JobStatus, Stop
+from runlane_sdk.testing._starts import WaitingStarts, send_or_start, start_run
 from runlane_sdk.testing._stops import cancel_job, cancel_step, require_in_time, stop_run
 from runlane_sdk.testing._store import RunStore
 from runlane_sdk.testing._waits import decide_approval, send_value, time_out_step
-
-
-def read_definition(source: Path | str | Mapping[str, Any]) -> Definition:
-    """Validate a definition, or the one in a YAML file. Raises `InvalidInput` (`definition.invalid`)."""
-    if isinstance(source, Mapping):
-        document: object = dict(source)
-    else:
-        from runlane_sdk._values.strict_yaml import load_yaml
-
-        document = load_yaml(Path(source).read_text())
-    return parse_definition(json.loads(json.dumps(document)), Environment())
-
-
-def _override_options(definition: Definition, config: Mapping[str, Mapping[str, object]]) -> Definition:
-    """Apply a request's `config`. Its `*` concerns only scan tools, which do not run in a test."""
-    document = definition.as_json()
-    for step_id in config.keys() - {"*"}:
-        if step_id not in document["jobs"]:
-            detail = f"`config` has the unknown step {step_id!r}. Use one of: {', '.join(document['jobs'])}."
-            raise InvalidInput(detail, code="definition.invalid", fields={f"config.{step_id}": detail})
-        document["jobs"][step_id].setdefault("config", {}).update(config[step_id])
-    return read_definition(document) if config else definition
+from runlane_sdk.workflows import DECLARED
 
 
 def _check_request(body: Mapping[str, Any]) -> None:
@@ -62,7 +34,7 @@ def _check_request(body: Mapping[str, Any]) -> None:
     to_json(body, "request", MAX_REQUEST_BYTES)
     try:
         check_complexity(dict(body))
-        check_input_size(body.get("input", {}))
+        check_input_size((body["start"] if "signal" in body else body).get("input", {}))
         if (key := body.get("key")) is not None:
             check_key(key)
     except ValueError as error:
@@ -97,6 +69,7 @@ def _describe_run(run: InlineRun) -> dict[str, Any]:
         "status": run.status,
         "key": run.key,
         "input": run.program.input,
+        "scheduled_at": links.scheduled_at,
         "cancellation": run.cancellation,
         "rerun_of": run.earlier_runs[-1].id if run.earlier_runs else None,
         "successor_id": run.successor and run.successor.id,
@@ -124,11 +97,13 @@ class InlineApi:
     def __init__(self, runs: RunStore, run_task: Callable[[InlineRun], bool]) -> None:
         self._runs = runs
         self._run_task = run_task
+        self.waiting = WaitingStarts(runs)
 
     def advance(self) -> None:
         """Execute all runs, oldest first, until each has ended or waits for the test."""
         while True:
             before = self._measure_progress()
+            self.waiting.start_due()
             for run in list(self._runs.open_runs):
                 advance_run(self._runs, run)
                 while self._run_task(run):
@@ -137,9 +112,9 @@ class InlineApi:
             if self._measure_progress() == before:
                 return
 
-    def _measure_progress(self) -> list[object]:
-        return [
-            (run.id, run.cancellation, [(step.status, step.is_cancelling) for step in run.steps.values()])
+    def _measure_progress(self) -> object:
+        return len(self._runs.runs), [
+            (run.id, run.status, run.cancellation, [(s.status, s.is_cancelling) for s in run.steps.values()])
             for run in self._runs.open_runs
         ]
 
@@ -150,6 +125,8 @@ class InlineApi:
             run.deadline = None
             require_in_time(run, stop_run(self._runs, run, TIMEOUT))
         elif step.uses(WorkflowTool.CHILD):
+            for job in step.list_jobs(JobStatus.PENDING):
+                job.expires_at = now if job.awaited else None
             for child in list_open_children(step):
                 child.links = replace(child.links, expires_at=now)
                 self.expire(child, None)
@@ -166,11 +143,17 @@ class InlineApi:
             if run.deadline:
                 deadlines.append((run.deadline, run, None))
             deadlines += [(s.deadline, run, s) for s in run.steps.values() if s.deadline and s.is_open]
+            for step in run.steps.values():
+                waiting = (job for job in step.list_jobs(JobStatus.PENDING) if job.awaited)
+                deadlines += [(job.expires_at, run, step) for job in waiting if job.expires_at]
         return min(deadlines, key=lambda each: each[0], default=None)
 
     def expire(self, run: InlineRun, step: InlineStep | None) -> None:
         """Let a deadline pass. A run that it is too late to stop goes on."""
-        if step:
+        if step and step.uses(WorkflowTool.CHILD):  # A job that waits for its key notices that by itself.
+            for job in step.list_jobs(JobStatus.PENDING):
+                job.awaited = None
+        elif step:
             time_out_step(step, self._runs.world.now)
         else:
             run.deadline = None
@@ -191,23 +174,33 @@ class InlineApi:
             case ["runs"] if query.keys() <= {"key", "limit"}:
                 runs = reversed(self._runs.runs.values())
                 found = [run for run in runs if query.get("key") in (None, run.key) and run is run.latest]
-                return {"items": list(map(_describe_run, found[: query.get("limit")])), "next": None}
+                return {"items": list(map(self._describe_run, found[: query.get("limit")])), "next": None}
+            case ["schedules"]:
+                names = [name for name, each in DECLARED.items() if each.spec.cron]
+                return {"items": [{"id": name, "name": name} for name in names], "next": None}
             case "runs", run_id:
-                return _describe_run(self._runs.get_run(run_id))
+                return self._describe_run(self._runs.get_run(run_id))
             case "runs", run_id, "latest":
-                return _describe_run(self._runs.get_run(run_id).latest)
+                return self._describe_run(self._runs.get_run(run_id).latest)
             case "runs", run_id, "steps", step_id, "results":
                 jobs = self._runs.get_run(run_id).get_step(step_id).jobs
                 return {"items": list(map(_describe_job, jobs)), "next": None}
         return None
 
+    def _describe_run(self, run: InlineRun) -> dict[str, Any]:
+        return _describe_run(run) | {"unsettled_child_id": find_unsettled_child(self._runs, run)}
+
     def change(self, path: str, body: Mapping[str, Any]) -> dict[str, Any] | None:
         """Answer a POST request. As on a server, the runs do not go on until they are advanced."""
         match path.split("/")[2:]:
             case ["runs"]:
-                return {"run_id": self._start(body, reuse=None).id}
+                return {"run_id": start_run(self._runs, body).id}
             case ["runs?reuse=true" | "runs?reuse=false" as route]:
-                return {"run_id": self._start(body, reuse=route.endswith("true")).id}
+                return {"run_id": start_run(self._runs, body, reuse=route.endswith("true")).id}
+            case "runs", "signal-with-start":
+                return send_or_start(self._runs, body["start"], body["signal"])
+            case "schedules", name, "backfill":
+                return self.waiting.add_backfill(name, body["start"], body["end"])
             case "runs", run_id, "cancel":
                 run = self._runs.get_run(run_id).latest
                 plan = stop_run(self._runs, run, Stop(StopRequest.CANCEL, body.get("reason")))
@@ -239,7 +232,7 @@ class InlineApi:
         response = {"run_id": run.id, "step_id": step_id}
         match verb:
             case "send":
-                is_new = send_value(run, step, body["value"], body.get("snapshot"), body.get("key"))
+                is_new = send_value(self._runs, run, step, body)
                 return response | {"changed": is_new}
             case "approve" | "refuse":
                 decide_approval(step, body.get("reason"), is_approved=verb == "approve")
@@ -250,8 +243,10 @@ class InlineApi:
             case "settle":
                 _check_settlement(body)
                 job_id = UUID(str(body["job"])) if body.get("job") else None
-                result = store(add_tags(body.get("result")))
-                settle_step(run, step, took_effect=body.get("took_effect"), result=result, job_id=job_id)
+                took_effect = body.get("took_effect")
+                settle_step(
+                    self._runs, run, step, took_effect=took_effect, result=body.get("result"), job_id=job_id
+                )
                 return response | asdict(run.loose_ends)
         return None
 
@@ -260,36 +255,3 @@ class InlineApi:
         for job in (job for step in steps for job in step.jobs if str(job.id) == job_id):
             return job
         raise ApiError(f"This test has no job {job_id}.", status=404, code="job.not_found")
-
-    def _start(self, body: Mapping[str, Any], *, reuse: bool | None) -> InlineRun:
-        source = body["definition"]
-        try:
-            definition = (
-                self._runs.get_definition(source) if isinstance(source, str) else read_definition(source)
-            )
-            definition = _override_options(definition, body.get("config", {}))
-            check_options_size(definition.steps)
-            self._check_children(definition)
-            values, key = definition.prepare_start(body.get("input", {}), body.get("key"))
-        except InvalidInput as error:
-            raise ApiError(error.detail, status=422, code=error.code, fields=error.fields) from None
-        if "timeout_s" in body:
-            definition = replace(definition, timeout=f"{body['timeout_s']}s")
-        if reuse is None:
-            reuse = definition.reuse
-        if key and reuse and (same := self._runs.find_reused(definition, values, key)):
-            return same
-        validation = InputValidation(
-            by="caller" if body.get("is_input_validated") else None, snapshot=body.get("input_snapshot")
-        )
-        program = Program(definition, values)
-        return self._runs.start_run(program, key, RunLinks(program.input), validation)
-
-    def _check_children(self, definition: Definition) -> None:
-        known: dict[str, Definition] = {}
-        wanted = list_called(definition)
-        while wanted:
-            name = wanted.pop()
-            known[name] = self._runs.get_definition(name)
-            wanted |= list_called(known[name]) - known.keys()
-        check_children(definition, known)

@@ -1,52 +1,62 @@
 """What the runs of one chain share in a test without a server, such as the queue of sent values."""
 
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 from uuid import UUID
 
-from runlane_sdk._engine.linked_runs import (
-    KEY_REQUIRED,
-    MAX_UNREAD_VALUES,
-    describe_full_queue,
-    describe_other_value,
-)
+from runlane_sdk._engine.advancement import ValueUndo
+from runlane_sdk._engine.linked_runs import MAX_UNREAD_VALUES, describe_full_queue, describe_other_value
 from runlane_sdk.errors import ApiError
+
+
+@dataclass(eq=False)
+class SentValue:
+    step_id: str
+    key: str
+    value: object
+    snapshot: str | None
+    start_request: Mapping[str, Any] | None = None
+    """The body that starts a new chain, if this one completes without reading the value."""
+
+    def require_same(self, other: "SentValue") -> None:
+        if self.value != other.value:
+            raise ApiError(describe_other_value(self.step_id, self.key), status=409, code="step.received")
 
 
 @dataclass
 class InlineChain:
     id: UUID
     """That of its first run."""
-    _sent: dict[tuple[str, str], object] = field(default_factory=dict)
-    unread: list[tuple[str, object, str | None]] = field(default_factory=list)
-    """Each value with its step and its snapshot, oldest first."""
+    _sent: dict[tuple[str, str], SentValue] = field(default_factory=dict)
+    unread: list[SentValue] = field(default_factory=list)
+    """Oldest first."""
 
     def count_unread(self) -> Counter[str]:
-        return Counter(step_id for step_id, _, _ in self.unread)
+        return Counter(each.step_id for each in self.unread)
 
-    def add_value(
-        self, step_id: str, key: str | None, value: object, snapshot: str | None, *, has_ended: bool
-    ) -> bool:
-        """Queue a value, or refuse it as a server would. Return False if it was sent before."""
-        if key is None:
-            raise ApiError(KEY_REQUIRED, status=422, code="step.key")
-        if (step_id, key) in self._sent:
-            if self._sent[step_id, key] != value:
-                raise ApiError(describe_other_value(step_id, key), status=409, code="step.received")
-            return False
-        if has_ended:
-            detail = "The workflow has stopped repeating, so the value was not kept."
-            raise ApiError(detail, status=409, code="step.closed")
-        if self.count_unread()[step_id] >= MAX_UNREAD_VALUES:
-            raise ApiError(describe_full_queue(step_id), status=409, code="step.queue_full")
-        self._sent[step_id, key] = value
-        self.unread.append((step_id, value, snapshot))
-        return True
+    def has_message(self, sent: SentValue) -> bool:
+        """Return whether a message was sent before, or raise `step.received` if it had another value."""
+        if earlier := self._sent.get((sent.step_id, sent.key)):
+            sent.require_same(earlier)
+        return bool(earlier)
 
-    def take_value(self, step_id: str) -> tuple[object, str | None] | None:
-        """Remove a step's oldest value from the queue, and return it with its snapshot."""
-        for position, (receiver, value, snapshot) in enumerate(self.unread):
-            if receiver == step_id:
-                del self.unread[position]
-                return value, snapshot
-        return None
+    def add_value(self, sent: SentValue) -> None:
+        if self.count_unread()[sent.step_id] >= MAX_UNREAD_VALUES:
+            raise ApiError(describe_full_queue(sent.step_id), status=409, code="step.queue_full")
+        self._sent[sent.step_id, sent.key] = sent
+        self.unread.append(sent)
+
+    def take_value(self, step_id: str) -> SentValue | None:
+        """Remove a step's oldest value from the queue, and return it."""
+        taken = self.remove([each for each in self.unread if each.step_id == step_id][:1])
+        return taken[0] if taken else None
+
+    def take_for_undo(self, undo: ValueUndo) -> list[SentValue]:
+        own = [each for each in self.unread if each.step_id == undo.step_id]
+        return self.remove([each for each in own if not (undo.spares_restarts and each.start_request)])
+
+    def remove(self, values: list[SentValue]) -> list[SentValue]:
+        self.unread = [each for each in self.unread if each not in values]
+        return values

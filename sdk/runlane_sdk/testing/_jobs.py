@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 from uuid import UUID
 
 from runlane_sdk._engine.arguments import get_input_key
@@ -13,6 +13,8 @@ from runlane_sdk._engine.job_specs import (
     TASK_FAILED,
     TASK_SKIPPED,
     UndoRules,
+    build_reused_spec,
+    build_unread_spec,
     identify_elements,
 )
 from runlane_sdk._engine.step_graph import (
@@ -24,8 +26,9 @@ from runlane_sdk._engine.step_graph import (
 )
 from runlane_sdk._values.snapshots import describe_elements
 from runlane_sdk._values.untyped import add_tags, list_members
+from runlane_sdk.testing._chains import InlineChain
 from runlane_sdk.testing._runs import InlineRun, InlineStep, Job, JobStatus, Outcome
-from runlane_sdk.testing._states import count_jobs, load_step
+from runlane_sdk.testing._states import count_jobs, list_work, load_step
 
 ListInventory = Callable[[str], list[dict[str, Any]]]
 
@@ -115,17 +118,32 @@ def _build_undo_jobs(run: InlineRun, undo: InlineStep) -> list[Job] | None:
         handles_unknown=undo.definition.handles_unknown,
         is_forced=undo.is_forced,
     )
-    spares_completed = undo.is_partial and step.runs_code
+    spares_completed = undo.is_partial
+    if not step.runs_code:
+        spares_completed = not step.received or (undo.is_partial and step.status is not StepStatus.SKIPPED)
     own = (job for job in step.jobs if not job.is_kept)
     effects = [job for job in own if job.is_outcome_unknown or (job.is_completed and not spares_completed)]
+    reused = {
+        job: build_reused_spec(step.id, child.id)
+        for job in effects
+        for child in list_work(job)
+        if child.is_reused and not undo.is_forced
+    }
     if rules.is_per_job:
-        return [
+        jobs = [
             Job(
                 job.subject_id if rules.is_step_fan_out else run.id,
-                rules.build_spec(step.get_key(job), job.spec, job.outcome.value, is_known=job.is_completed),
+                rules.build_spec(step.get_key(job), job.spec, job.outcome.value, is_known=job.is_completed)
+                | reused.get(job, {}),
             )
             for job in effects
         ]
+        for position, sent in enumerate(undo.unread if run.links.chain else (), 1):
+            spec = build_unread_spec(cast("InlineChain", run.links.chain).id, step.id, sent.key, position)
+            jobs.append(Job(UUID(spec["key"]), spec, unread=sent))
+        return jobs
+    for spec in reused.values():
+        return [Job(FIRST_SUBJECT, spec)]
     known = sum(job.is_completed for job in effects)
     specs = rules.plan_whole(run.id, known, len(effects) - known)
     return None if specs is None else [Job(subject_id, spec) for subject_id, spec in specs.items()]

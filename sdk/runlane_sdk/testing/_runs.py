@@ -22,7 +22,7 @@ from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.handlers import WorkHandler
 from runlane_sdk.kinds import KindSpec
 from runlane_sdk.steps import JobResult
-from runlane_sdk.testing._chains import InlineChain
+from runlane_sdk.testing._chains import InlineChain, SentValue
 from runlane_sdk.workflows import DECLARED
 
 NO_LOOSE_ENDS: Final = LooseEnds([], [], [])
@@ -68,6 +68,15 @@ class Job:
     is_kept: bool = False
     """Whether its outcome is that of a job in an earlier run."""
     child: "InlineRun | None" = None
+    is_reuse: bool = False
+    """Whether it has the result of a child that it did not start."""
+    awaited: "InlineRun | None" = None
+    """The run that must end before its child can have its key."""
+    expires_at: datetime | None = None
+    recorded_in: UUID | None = None
+    """The run in which a person has recorded its result."""
+    unread: SentValue | None = None
+    """The value that it undoes, if its chain has not read that."""
 
     @property
     def is_live(self) -> bool:
@@ -133,6 +142,8 @@ class InlineStep:
     copied_from: UUID | None = None
     resumes: Sequence[UUID] | None = None
     received: Outcome | None = None
+    unread: list[SentValue] = field(default_factory=list)
+    """The values that an undo has taken over from its chain."""
     opened_at: datetime | None = None
     closed_at: datetime | None = None
     deadline: datetime | None = None
@@ -240,6 +251,7 @@ class RunLinks:
     previous_id: UUID | None = None
     iteration: int = 1
     burst_length: int = 1
+    scheduled_at: datetime | None = None
 
 
 @dataclass(frozen=True)
@@ -274,11 +286,16 @@ class InlineRun:
             step.step_id: InlineStep(step, program.document["jobs"][step.step_id], self.id, step.pivot)
             for step in definition.steps
         }
-        self.status = "running"
+        self.status = "accepted"
         self.created_at = now
         self.closed_at: datetime | None = None
-        own_deadline = now + timedelta(seconds=definition.timeout_s) if definition.timeout_s else None
-        self.deadline = min(filter(None, (own_deadline, links.expires_at)), default=None)
+        self.deadline = links.expires_at
+        self.concurrency_key = definition.build_concurrency_key(program.input)
+        self.is_queued = True
+        self.is_reused = False
+        """Whether a parent that did not start it has taken its result."""
+        if not self.concurrency_key:
+            self.begin(now)
         self.earlier_runs: list[InlineRun] = []
         """The runs that it repeats, oldest first."""
         self.successor: InlineRun | None = None
@@ -296,6 +313,14 @@ class InlineRun:
         self.causes: list[str] = []
         self.exception: BaseException | None = None
         """What the first step that failed has raised."""
+
+    def begin(self, now: datetime) -> None:
+        """Leave the queue. The workflow's timeout counts from now."""
+        self.is_queued = False
+        self.status = "running"
+        if timeout_s := self.program.definition.timeout_s:
+            own_deadline = now + timedelta(seconds=timeout_s)
+            self.deadline = min(own_deadline, self.deadline or own_deadline)
 
     @property
     def is_open(self) -> bool:

@@ -3,7 +3,7 @@
 from collections import Counter
 from datetime import datetime
 
-from runlane_sdk._engine.job_specs import NO_LIST
+from runlane_sdk._engine.job_specs import NO_LIST, RESULT_REUSED
 from runlane_sdk._engine.linked_runs import CHILD_UNSETTLED, MIN_WAIT, ChildOutcome
 from runlane_sdk._engine.run_state import ChainState, LiveJobs, RunState
 from runlane_sdk._engine.step_graph import Step, StepCounts, StepStatus, WorkflowTool, is_saga
@@ -20,6 +20,7 @@ def load_state(run: InlineRun, now: datetime) -> RunState:
         has_timed_out=run.timeout is not None,
         chain=_load_chain(run, now) if run.links.chain else None,
         live_jobs={step.id: _count_live_jobs(step) for step in running},
+        is_queued=run.is_queued,
     )
 
 
@@ -62,6 +63,9 @@ def load_step(run: InlineRun, step: InlineStep) -> Step:
         is_pivot=step.is_pivot,
         is_partial=step.is_partial,
         unless=definition.unless,
+        undoes_unread=bool(step.unread),
+        is_contested=step.status is StepStatus.FAILED
+        and any(j.outcome.reason == RESULT_REUSED for j in jobs),
     )
 
 
@@ -124,6 +128,13 @@ def load_child_outcome(child: InlineRun) -> ChildOutcome:
     )
 
 
+def list_work(job: Job) -> list[InlineRun]:
+    """Return a job's child, the runs that continue it, and the descendants that they do not mean to keep."""
+    runs = list(job.child.follow()) if job.child and not job.is_reuse else []
+    steps = (step for run in runs for step in run.steps.values() if not step.config.get("keep_completed"))
+    return runs + [run for step in steps for each in step.jobs for run in list_work(each)]
+
+
 def _is_over(step: InlineStep) -> bool:
     return not step.is_open or (step.is_admitted and not any(job.is_live for job in step.jobs))
 
@@ -141,6 +152,7 @@ def _load_chain(run: InlineRun, now: datetime) -> ChainState | None:
     if not (repeat := run.program.definition.repeat):
         return None
     expires_at = run.links.expires_at
+    unread = run.links.chain.unread if run.links.chain else []
     return ChainState(
         repeat.step,
         has_next_input=run.steps[repeat.step].result.value is not None,
@@ -150,6 +162,9 @@ def _load_chain(run: InlineRun, now: datetime) -> ChainState | None:
         has_waited=any(map(_has_waited, run.steps.values())),
         burst_length=run.links.burst_length,
         max_burst=repeat.burst,
+        unread_steps=[each.step_id for each in unread],
+        stranded_steps=[each.step_id for each in unread if not each.start_request],
+        forced_undos=[step.id for step in run.steps.values() if step.is_forced],
     )
 
 

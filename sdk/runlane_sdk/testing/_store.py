@@ -12,7 +12,7 @@ from runlane_sdk._engine.refusals import build_conflict
 from runlane_sdk._engine.run_keys import INPUT_DIFFERS, describe_other_input, digest_input
 from runlane_sdk._engine.step_graph import LooseEnds
 from runlane_sdk.errors import ApiError
-from runlane_sdk.testing._chains import InlineChain
+from runlane_sdk.testing._chains import InlineChain, SentValue
 from runlane_sdk.testing._runs import InlineRun, Program, RunLinks
 from runlane_sdk.workflows import DECLARED
 
@@ -28,6 +28,12 @@ class World(Protocol):
     def list_inventory(self, name: str) -> list[dict[str, Any]]: ...
 
 
+class KeyTaken(ApiError):
+    def __init__(self, holder: InlineRun, key: str | None) -> None:
+        super().__init__(f"The open run '{holder.id}' has the key {key!r}.", status=409, code="run.key_taken")
+        self.holder = holder
+
+
 class RunStore:
     def __init__(self, world: World) -> None:
         self.world = world
@@ -35,6 +41,8 @@ class RunStore:
         self.runs: dict[str, InlineRun] = {}
         """Oldest first, as in `open_runs`."""
         self.open_runs: list[InlineRun] = []
+        self.messages: dict[tuple[str, str, str], tuple[SentValue, InlineRun]] = {}
+        """By the key of its run, its step and its own key, each message and the run that it was sent to."""
 
     def get_run(self, run_id: UUID | str) -> InlineRun:
         if str(run_id) not in self.runs:
@@ -51,10 +59,17 @@ class RunStore:
             raise ApiError(detail, status=422, code="definition.unknown")
         return DECLARED[name].parse()
 
+    def find_holder(self, key: str | None) -> InlineRun | None:
+        """Return the open run with a key."""
+        return next((run for run in self.open_runs if run.key == key), None) if key else None
+
     def require_free_key(self, key: str | None) -> None:
-        for run in self.open_runs if key else ():
-            if run.key == key:
-                raise build_conflict(f"The open run '{run.id}' has the key {key!r}.", "run.key_taken")
+        if holder := self.find_holder(key):
+            raise KeyTaken(holder, key)
+
+    def list_rivals(self, run: InlineRun) -> list[InlineRun]:
+        """Return the open runs that the same `concurrency` limits, including this one, oldest first."""
+        return [each for each in self.open_runs if each.concurrency_key == run.concurrency_key]
 
     def add_run(
         self, program: Program, key: str | None, links: RunLinks, validation: InputValidation
@@ -75,6 +90,11 @@ class RunStore:
         if program.definition.repeat:
             run.links = replace(links, chain=InlineChain(run.id))
         return run
+
+    def forget(self, run: InlineRun) -> None:
+        """Take back a start, as a server would roll back its transaction."""
+        del self.runs[str(run.id)]
+        self.open_runs.remove(run)
 
     def close_run(self, run: InlineRun, status: str, loose_ends: LooseEnds) -> None:
         run.status = status

@@ -262,6 +262,7 @@ def _describe_step(task: JobTask) -> Step:
         step_id=task.step.id,
         idempotency_key=task.step.get_key(task.job),
         input=task.run.validated_input,
+        scheduled_at=task.run.links.scheduled_at,
         upstream={step.id: step.status.value for step in upstream},
         tasks={
             step.id: StepTask(name=step.definition.task, is_fan_out=bool(step.definition.for_each))
@@ -280,6 +281,8 @@ def read_results(task: JobTask, step_id: str, subject_id: UUID | None = None) ->
     source = task.run.steps[step_id]
     jobs = [job for job in source.jobs if subject_id in (None, job.subject_id)]
     if own.condition is Condition.UNDO and own.needs[0] == step_id:
+        if sent := task.job.unread:
+            return [JobResult(subject_id=task.job.subject_id, value=sent.value, snapshot=sent.snapshot)]
         return [job.as_result() for job in jobs if not job.is_kept]  # The effects of the others stand.
     is_unused = source.received and source.status is not StepStatus.COMPLETED
     return [] if is_unused else [job.as_result() for job in jobs]

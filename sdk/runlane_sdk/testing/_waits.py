@@ -1,20 +1,24 @@
 """The waits, approvals, retests and `receive` steps of a test's runs."""
 
+from collections.abc import Mapping
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Any, Final
 
 from runlane_sdk._engine.arguments import INPUT
 from runlane_sdk._engine.definitions.control_options import DEFAULT_TIMEOUT, RetestOptions, parse_finding_id
+from runlane_sdk._engine.linked_runs import KEY_REQUIRED
 from runlane_sdk._engine.refusals import build_conflict
 from runlane_sdk._engine.step_graph import StepStatus, WorkflowTool, list_undone
+from runlane_sdk._engine.unread_values import require_reader
 from runlane_sdk._values.durations import parse_duration, parse_end_time
 from runlane_sdk._values.json_schemas import list_schema_errors
 from runlane_sdk._values.round_trip import store
 from runlane_sdk._values.untyped import add_tags, as_plain_json
 from runlane_sdk.errors import ApiError
+from runlane_sdk.testing._chains import InlineChain, SentValue
 from runlane_sdk.testing._runs import InlineRun, InlineStep, Job, JobStatus, Outcome
-from runlane_sdk.testing._states import load_steps
-from runlane_sdk.testing._store import World
+from runlane_sdk.testing._states import load_state, load_steps
+from runlane_sdk.testing._store import RunStore, World
 
 _TIMEOUT_REASONS: Final[dict[str, str]] = {
     WorkflowTool.APPROVAL: "not_approved",
@@ -27,7 +31,7 @@ def check_timer(world: World, run: InlineRun, step: InlineStep) -> None:
     """Start the clock of a running step, and end its job if it has a value or its time has already passed."""
     chain = run.links.chain
     if chain and step.uses(WorkflowTool.RECEIVE) and (sent := chain.take_value(step.id)):
-        receive_value(run, step, Outcome(value=sent[0], snapshot=sent[1]))
+        receive_value(run, step, Outcome(value=sent.value, snapshot=sent.snapshot))
         return
     for job in step.list_jobs(JobStatus.PENDING):
         now = world.now
@@ -108,17 +112,44 @@ def decide_approval(step: InlineStep, reason: str | None, *, is_approved: bool) 
 
 
 def send_value(
-    run: InlineRun, step: InlineStep, value: object, snapshot: str | None, key: str | None
+    runs: RunStore,
+    run: InlineRun,
+    step: InlineStep,
+    body: Mapping[str, Any],
+    start_request: Mapping[str, Any] | None = None,
 ) -> bool:
-    """Give a `receive` step its value, or queue it for a chain. Return False if it is a repetition."""
+    """Give a `receive` step the value in a request, or queue it in a chain. Return False for a repetition."""
+    value = body["value"]
+    snapshot = body.get("snapshot")
     if not step.uses(WorkflowTool.RECEIVE):
         raise build_conflict(f"Step '{step.id}' receives no value.", "step.not_receive")
     if errors := list_schema_errors(step.config.get("schema", {}), value, "value"):
         detail = f"The value does not fit step '{step.id}'. Correct the listed fields."
         raise ApiError(detail, status=422, code="step.value", fields=errors)
     value = store(add_tags(value))
-    if chain := run.links.chain:
-        return chain.add_value(step.id, key, value, snapshot, has_ended=not run.is_open)
+    sent = SentValue(step.id, body.get("key") or "", value, snapshot, start_request)
+    is_new = (
+        _queue_value(runs, run, run.links.chain, sent) if run.links.chain else _give_value(run, step, sent)
+    )
+    if is_new and run.key and sent.key:
+        runs.messages[run.key, step.id, sent.key] = (sent, run)
+    return is_new
+
+
+def _queue_value(runs: RunStore, run: InlineRun, chain: InlineChain, sent: SentValue) -> bool:
+    if not sent.key:
+        raise ApiError(KEY_REQUIRED, status=422, code="step.key")
+    if chain.has_message(sent):
+        return False
+    if not run.is_open:
+        raise build_conflict("The workflow has stopped repeating, so the value was not kept.", "step.closed")
+    require_reader(load_state(run, runs.world.now), sent.step_id, restarts=bool(sent.start_request))
+    chain.add_value(sent)
+    return True
+
+
+def _give_value(run: InlineRun, step: InlineStep, sent: SentValue) -> bool:
+    value = sent.value
     if step.received:
         if step.received.value != value:
             raise build_conflict(f"Step '{step.id}' has already received another value.", "step.received")
@@ -133,7 +164,7 @@ def send_value(
                 f"Run '{earlier.id}' has already received this value for step '{step.id}', and has undone it."
             )
             raise build_conflict(detail, "step.undone")
-    receive_value(run, step, Outcome(value=value, snapshot=snapshot))
+    receive_value(run, step, Outcome(value=value, snapshot=sent.snapshot))
     return True
 
 

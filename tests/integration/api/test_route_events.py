@@ -94,6 +94,8 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     }),
     ("PATCH /v1/schedules/{schedule_id}", {"name": "renamed"}),
     ("POST /v1/schedules/{schedule_id}/run", None),
+    ("POST /v1/schedules/{schedule_id}/backfill", {"start": "2026-01-01", "end": "2026-01-01"}),
+    ("DELETE /v1/schedules/{schedule_id}/backfill", None),
     ("POST /v1/schedules/{schedule_id}/pause", None),
     ("POST /v1/schedules/{schedule_id}/resume", None),
     ("DELETE /v1/schedules/{schedule_id}", None),

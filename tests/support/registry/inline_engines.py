@@ -17,7 +17,8 @@ from runlane_sdk import ApiError, CancelOutcome
 from runlane_sdk._engine.arguments import ResultRef
 from runlane_sdk._engine.job_specs import TASK_FAILED, TASK_SKIPPED
 from runlane_sdk.testing import InlineQueue, _runs
-from runlane_sdk.testing._api import InlineApi, read_definition
+from runlane_sdk.testing._api import InlineApi
+from runlane_sdk.testing._starts import read_definition
 from runlane_sdk.testing._states import list_unknown_jobs
 from runlane_sdk.testing._store import RunStore
 from runlane_sdk.testing._tasks import JobTask, list_tasks, read_results
@@ -52,7 +53,7 @@ class HeldTasks:
             job.end_attempt(_runs.Outcome(_FAILURES[outcome], outcome), had_no_effect=outcome != "crash")
 
     def post(self, path: str, **body: object) -> Any:
-        """Return a response's JSON, which has a `code` if the request was refused."""
+        """Return a response's JSON, which has a `code` if the request was refused for a conflict."""
         try:
             return self.api.change(f"/v1/{path}", body)
         except ApiError as error:
@@ -189,21 +190,21 @@ class InlineLinkedEngine:
     """A `LinkedEngine` for `LinkedCase`."""
 
     def __init__(self) -> None:
-        self._held = HeldTasks()
-        self._store = self._held.store
+        self.held = HeldTasks()
+        self._store = self.held.store
         self._tasks: dict[UUID, JobTask] = {}
 
     async def save(self, name: str, jobs: dict[str, Any], **fields: object) -> None:
         self._store.definitions[name] = read_definition({"name": name, "jobs": jobs, **fields})
 
     async def start(self, name: str, **values: object) -> None:
-        self._held.require("runs", definition=name, input=values)
+        self.held.require("runs", definition=name, input=values)
 
     async def advance(self) -> None:
-        self._held.api.advance()
+        self.held.api.advance()
 
     async def claim(self) -> list[StartedTask]:
-        self._tasks = {task.job.id: task for task in self._held.claim()}
+        self._tasks = {task.job.id: task for task in self.held.claim()}
         return [
             StartedTask(
                 task.job.id,
@@ -221,17 +222,17 @@ class InlineLinkedEngine:
         return read_results(task, value.step_id)[0].value if isinstance(value, ResultRef) else value
 
     async def finish(self, task_id: UUID, outcome: Outcome, result: object) -> None:
-        self._held.finish(self._tasks[task_id].job, outcome, result)
+        self.held.finish(self._tasks[task_id].job, outcome, result)
 
     async def post(self, run_id: UUID, verb: str, **body: object) -> Any:
-        return self._held.post(f"runs/{run_id}/{verb}", **body)
+        return self.held.post(f"runs/{run_id}/{verb}", **body)
 
     async def time_out(self, run_id: UUID) -> None:
-        self._held.time_out(self._store.get_run(run_id))
+        self.held.time_out(self._store.get_run(run_id))
 
     async def time_out_children(self, run_id: UUID, step_id: str) -> None:
         run = self._store.get_run(run_id)
-        self._held.api.time_out(run, run.steps[step_id])
+        self.held.api.time_out(run, run.steps[step_id])
 
     async def list_runs(self) -> list[LinkedRun]:
         return [
@@ -257,4 +258,4 @@ class InlineLinkedEngine:
     async def list_unread(self, chain_id: UUID) -> list[Any]:
         chain = self._store.get_run(chain_id).links.chain
         assert chain
-        return [value for _, value, _ in chain.unread]
+        return [each.value for each in chain.unread]

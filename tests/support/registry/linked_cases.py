@@ -139,6 +139,8 @@ def _draw_workflow(rng: Random, name: str, depth: int) -> Drawn:
             if "for_each" in jobs[step_id] and not undo["handles_unknown"]:  # Otherwise it would run once.
                 undo["for_each"] = step_id
             jobs[f"undo_{step_id}"] = undo
+        elif kind == "call":
+            jobs[step_id]["config"]["keep_completed"] = True
         if "unless" not in jobs[step_id]:
             main.append(step_id)
     if drawn.rounds > 1:

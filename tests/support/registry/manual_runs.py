@@ -11,7 +11,7 @@ from runlane.db.connection import Connection
 from runlane.maintenance import compaction
 from runlane.registry.jobs.task_jobs import STOP_WAIT_S
 from runlane.registry.lifecycle.states import StepStatus
-from runlane.registry.runs import service, task_functions
+from runlane.registry.runs import child_keys, service, task_functions
 from runlane.registry.runs.advance import AdvanceRequest, AdvanceResult, Deadline
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext, WorkerFunctions
@@ -28,7 +28,8 @@ _IS_NUDGED = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
 _HAS_NUDGE = "SELECT bool_or(nudged_at IS NOT NULL) FROM job_histories WHERE id = ANY ($1)"
 _LINKED_RUNS = """
 SELECT id FROM job_histories
-WHERE closed_at IS NULL AND (parent_id IS NOT NULL OR chain_id IS NOT NULL) ORDER BY id
+WHERE closed_at IS NULL AND (num_nonnulls(parent_id, chain_id, concurrency_key) > 0 OR id = ANY ($1))
+ORDER BY id
 """
 _IS_BLOCKING = """
 SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid)))
@@ -61,6 +62,8 @@ class Flow:
         self.runs = runs
         self.queue = QueueHarness(runs.api.pool, runs.caller.workspace_id)
         self.id = ""
+        self.others: list[str] = []
+        """Further runs to advance."""
         self._views: dict[UUID, AdvanceResult] = {}
         """What the workflow of each run saw when it was last awake."""
 
@@ -113,11 +116,12 @@ class Flow:
         run_id = UUID(self.id)
         await self._let_tasks_stop(conn)
         while True:
-            linked = [row["id"] for row in await conn.fetch(_LINKED_RUNS) if row["id"] != run_id]
+            linked = [row["id"] for row in await conn.fetch(_LINKED_RUNS, self.others) if row["id"] != run_id]
             woken = [await self._wake(conn, each) for each in (run_id, *linked)]
             if not (
                 any(woken)
                 or await advance_changed_steps(conn, may_be_locked=True)
+                or await child_keys.release_jobs(conn)
                 or await conn.fetchval(_HAS_NUDGE, [run_id, *linked])
                 or (any(map(_awaits_stop, self._views.values())) and await self._let_tasks_stop(conn))
             ):

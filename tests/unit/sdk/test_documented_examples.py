@@ -82,14 +82,17 @@ def test_guide_runs(page: str, follow: FollowGuide) -> None:
     assert vars(follow(page))
 
 
-def test_guides_event_is_the_input_of_another_workflow(follow: FollowGuide, queue: InlineQueue) -> None:
+def test_guides_order_is_the_input_of_a_follow_up_and_of_a_subscriber(
+    follow: FollowGuide, queue: InlineQueue
+) -> None:
     subscriber = follow("automation")
     publisher = follow("workflows/start")
 
     publisher.bill.start(publisher.Order(order_id="7", amount=Decimal("12.50")))
+    queue.run_follow_ups()
 
-    name, data = [event for attempt in queue.attempts for event in attempt.events][-1]
-    assert subscriber.orders.definition["on"] == [f"emitted:{name}"]
+    name, data = [start for attempt in queue.attempts for start in attempt.run_starts][-1]
+    assert (name, subscriber.orders.definition["on"]) == ("deliver", ["emitted:order.placed"])
     assert Client().start_run("orders", input=data).results == {"pack": "Packed order 7, worth 12.50"}
 
 

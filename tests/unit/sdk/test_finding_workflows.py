@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 from runlane_sdk import Client, InvalidInput, RunFailed, RunHandle, Scope, Workflow
 from runlane_sdk.testing import InlineQueue, RetestResult, runlane_event_loop, runlane_queue  # noqa: F401
-from runlane_sdk.testing._api import read_definition
+from runlane_sdk.testing._starts import read_definition
 from tests.support.guides import read_examples
 
 GATE = {"gate": {"run": "approval"}}

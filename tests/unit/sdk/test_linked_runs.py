@@ -211,7 +211,7 @@ def test_cancelling_a_parent_stops_a_chain_that_is_past_its_pivot(queue: InlineQ
     assert run.cancel() is CancelOutcome.CANCELLED
     queue.advance_time("100d")
 
-    assert run.wait().unknown_pivots == ["billed"]
+    assert (run.wait().status, run.wait().unknown_pivots) == ("failed", [])
     assert run.children(billed)[0].wait().iteration == 2
 
 

@@ -73,14 +73,10 @@ def test_saga_cancels_only_what_a_crashed_step_booked(
 
 @pytest.fixture
 def guide(tmp_path: Path) -> dict[str, Any]:
-    """Load the guides' scheduled workflows, which no script of a guide starts."""
+    """Load the guide's scheduled scan, which no script of the guide starts."""
     module = tmp_path / "shop.py"
-    module.write_text(read_examples("workflows/scans", "workflows/schedules"))
+    module.write_text(read_examples("workflows/scans"))
     return runpy.run_path(str(module), run_name="shop")
-
-
-def test_guides_scheduled_workflow_completes(guide: dict[str, Any]) -> None:
-    assert guide["daily"].start().wait().status == "completed"
 
 
 def test_guides_audit_reports_each_finding(

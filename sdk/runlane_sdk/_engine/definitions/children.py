@@ -3,7 +3,7 @@
 Source: `docs/guides/workflows/children.md`.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NoReturn
 
 from runlane_sdk._engine.definitions.model import Definition, StepDefinition
@@ -59,40 +59,91 @@ def _check_result(parent: Definition, step: StepDefinition, child: Definition) -
 
 def _has_pivot(name: str, known: Mapping[str, Definition]) -> bool:
     """Return whether a workflow or one of its descendants has a pivot, which is then that of its callers."""
-    level = {name}
-    while level:
-        if any(step.pivot for each in level for step in known[each].steps):
-            return True
-        level = {called for each in level for called in list_called(known[each])}
-    return False
+    return any(step.pivot for each in _list_reachable(name, known, lambda _: True) for step in each.steps)
+
+
+def _list_reachable(
+    name: str, known: Mapping[str, Definition], follows: Callable[[StepDefinition], bool]
+) -> list[Definition]:
+    """Return a workflow and those that it calls, directly or not, through steps that `follows` accepts."""
+    found: dict[str, Definition] = {}
+    wanted = {name}
+    while wanted := (wanted & known.keys()) - found.keys():
+        found |= {each: known[each] for each in wanted}
+        steps = [step for each in wanted for step in known[each].steps]
+        wanted = {step.child_workflow for step in steps if step.child_workflow and follows(step)}
+    return list(found.values())
 
 
 def _check_compensation(
     parent: Definition, step: StepDefinition, child: Definition, *, has_pivot: bool
 ) -> None:
-    """A run that has completed is never undone, so a child's own undos do not protect its parent's saga."""
     undone = _list_undone(parent)
+    if _keeps_completed(step) and (step.pivot or step.step_id in undone):
+        _refuse(parent, step, "has `keep_completed`, and also an undo or `pivot`. Choose one of them.")
     if step.step_id in undone and has_pivot:
         _refuse(parent, step, f"has an undo, but {child.name!r} has a pivot, which is final. Remove either.")
-    is_covered = step.step_id in undone or step.pivot or step.is_clean_up or has_pivot
-    if is_covered or not (undone and _list_undone(child)):
-        return
-    others = {
-        each.step_id for each in parent.steps if each is not step and each.condition is not Condition.UNDO
-    }
-    if step.for_each or others - parent.upstream(step.step_id):
-        _refuse(
-            parent,
-            step,
-            f"calls the saga {child.name!r}, whose undos no longer run once it has completed. If the parent "
-            "then failed, the child's effects would stand. Give the step an undo, or make it a pivot.",
-        )
+    # In the other cases that `list_unplanned` finds, a definition that is already deployed must still start.
+    if undone and _list_undone(child) and not has_pivot and _lacks_plan(parent, step):
+        _refuse(parent, step, _describe_missing_plan(child.name))
+
+
+def list_unplanned(definition: Definition, known: Mapping[str, Definition]) -> list[str]:
+    """Describe the steps that call a saga without saying what happens to it if the parent then fails.
+
+    A run that has completed is never undone, so a child's own undos do not help its parent. Workflows that
+    are not in `known` are assumed to be no sagas.
+    """
+    return [
+        _describe_problem(definition, step, _describe_missing_plan(name))
+        for step in definition.steps
+        if (name := step.child_workflow)
+        and _lacks_plan(definition, step)
+        and _is_saga(name, known)
+        and not _has_pivot(name, known)
+    ]
+
+
+def require_plans(problems: Sequence[str]) -> None:
+    """Raise `InvalidInput` (`definition.invalid`) for the first of the problems from `list_unplanned`."""
+    if problems:
+        raise InvalidInput(problems[0], code="definition.invalid")
+
+
+def _lacks_plan(parent: Definition, step: StepDefinition) -> bool:
+    if step.step_id in _list_undone(parent) or step.pivot or step.is_clean_up or _keeps_completed(step):
+        return False
+    reactions = (Condition.UNDO, Condition.FAILURE)
+    others = {each.step_id for each in parent.steps if each is not step and each.condition not in reactions}
+    return bool(step.for_each or others - parent.upstream(step.step_id))
+
+
+def _keeps_completed(step: StepDefinition) -> bool:
+    return bool(step.config.get("keep_completed"))
+
+
+def _is_saga(name: str, known: Mapping[str, Definition]) -> bool:
+    """Return whether a workflow has an undo, or calls a saga whose effects it does not mean to keep."""
+    found = _list_reachable(name, known, lambda step: not (_keeps_completed(step) or step.is_clean_up))
+    return any(map(_list_undone, found))
+
+
+def _describe_missing_plan(child: str) -> str:
+    return (
+        f"calls the saga {child!r}, whose undos no longer run once it has completed. If the parent then "
+        "failed, the child's effects would stand. Give the step an undo, or make it a pivot. If a completed "
+        "child should stay, set `keep_completed`."
+    )
 
 
 def _list_undone(definition: Definition) -> set[str]:
     return {step.needs[0] for step in definition.steps if step.condition is Condition.UNDO}
 
 
+def _describe_problem(parent: Definition, step: StepDefinition, problem: str) -> str:
+    return f"Step {step.step_id!r} of {parent.name!r} {problem}"
+
+
 def _refuse(parent: Definition, step: StepDefinition, problem: str) -> NoReturn:
-    detail = f"Step {step.step_id!r} of {parent.name!r} {problem}"
+    detail = _describe_problem(parent, step, problem)
     raise InvalidInput(detail, code="definition.invalid", fields={f"jobs.{step.step_id}.config": detail})

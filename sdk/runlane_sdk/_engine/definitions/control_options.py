@@ -77,6 +77,8 @@ class ChildOptions(StrictModel):
     """How many of the step's children are open at once."""
     timeout: _Duration | None = None
     """How long each child may take, including all its repetitions."""
+    keep_completed: bool = False
+    """Says that a child which has completed is meant to stay if the parent fails, although it is a saga."""
 
 
 def parse_finding_id(value: object, source: str) -> UUID:

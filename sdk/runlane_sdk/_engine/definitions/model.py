@@ -1,5 +1,7 @@
 """A validated definition, and the input and key that it gives a run."""
 
+import hashlib
+import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Final
@@ -152,6 +154,10 @@ class Definition:
     reuse: bool | None = None
     """Whether a start gets the latest run with its key, even an ended one, instead of a new run."""
     repeat: Repeat | None = None
+    concurrency: int | None = None
+    """How many of its runs may be in progress at once. Further runs wait in order."""
+    per: str | None = None
+    """The input's field, such as `customer.id`, for each value of which `concurrency` applies separately."""
 
     @property
     def timeout_s(self) -> int | None:
@@ -178,6 +184,8 @@ class Definition:
             "reuse": self.reuse,
             "timeout": self.timeout,
             "repeat": self.repeat and self.repeat.model_dump(),
+            "concurrency": self.concurrency,
+            "per": self.per,
             "jobs": {step.step_id: step.as_json() for step in self.steps},
         }
         return {name: value for name, value in document.items() if value is not None}
@@ -220,6 +228,17 @@ class Definition:
             )
             raise InvalidInput(detail, code=INVALID_INPUT, fields={f"input.{self.key.input}": detail})
         return format_run_key(self.name, self.input_schema, self.key.input, value)
+
+    def build_concurrency_key(self, values: Mapping[str, object]) -> str | None:
+        """Return the name of the queue that a run with this input joins, or None without `concurrency`."""
+        if not (self.concurrency and self.per):
+            return self.name if self.concurrency else None
+        value: object = values
+        for part in self.per.split("."):
+            value = value.get(part) if isinstance(value, Mapping) else None
+        text = value if isinstance(value, str) else json.dumps(value, sort_keys=True)
+        spelled = format_run_key(self.name, self.input_schema, self.per, text)
+        return f"{self.name}/{hashlib.blake2s(spelled.encode(), digest_size=16).hexdigest()}"
 
     def upstream(self, step_id: str) -> set[str]:
         """Return the steps that the given step needs, directly or transitively."""

@@ -1,9 +1,9 @@
 """Validates a definition, which lists a workflow's steps and the events that start it.
 
 A definition is a JSON or YAML document, where `?` marks an optional key: `{name, on?, inputs?, input_schema?,
-key?, reuse?, timeout?, repeat?, jobs: {id: {name?, run, needs?, if?, unless?, undoes?, handles_unknown?,
-for_each?, arguments?, signature?, config?, tolerance?, fail_fast?, optional?, pivot?}}}`. `steps` can stand
-for `jobs`.
+key?, reuse?, timeout?, repeat?, concurrency?, per?, jobs: {id: {name?, run, needs?, if?, unless?, undoes?,
+handles_unknown?, for_each?, arguments?, signature?, config?, tolerance?, fail_fast?, optional?, pivot?}}}`.
+`steps` can stand for `jobs`.
 
 `run` is a scan tool, a connector, `task:NAME`, `child`, `wait`, `receive`, `retest` or `approval`.
 
@@ -43,6 +43,7 @@ from runlane_sdk._engine.definitions.inputs import (
 )
 from runlane_sdk._engine.definitions.model import MAX_KEY_CHARS, Definition, InputKey, Repeat, StepDefinition
 from runlane_sdk._engine.definitions.triggers import Triggers, list_input_events, mark_per_event
+from runlane_sdk._engine.run_keys import resolve_schema
 from runlane_sdk._engine.secret_refs import find_secret_names
 from runlane_sdk._engine.step_graph import (
     INVENTORY_SUBJECTS,
@@ -59,6 +60,7 @@ from runlane_sdk.event_filter import is_emitted
 
 MAX_STEPS: Final = 100
 MAX_ARGUMENTS: Final = 50
+MAX_CONCURRENT_RUNS: Final = 10_000
 STEP_ID: Final = r"^[a-z0-9_-]{1,64}$"
 
 _TOLERANCE: Final = re.compile(r"(\d{1,9}|(100|\d{1,2})(\.\d{1,4})?%)\Z")
@@ -173,6 +175,8 @@ class _DefinitionDocument(StrictModel):
     reuse: bool | None = None
     timeout: str | None = None
     repeat: Repeat | None = None
+    concurrency: int | None = Field(None, ge=1, le=MAX_CONCURRENT_RUNS, strict=True)
+    per: _Name | None = None
     jobs: dict[Annotated[str, Field(pattern=STEP_ID)], _StepDocument] = Field(
         min_length=1, max_length=MAX_STEPS
     )
@@ -241,6 +245,7 @@ def parse_definition(source: Mapping[str, object], environment: Environment) -> 
     definition = Definition(steps=steps, on=tuple(options.pop("on")), **options)
     if (
         errors := dict(_schema_errors(definition))
+        or dict(list_per_errors(definition.concurrency, definition.per, definition.declared_input))
         or dict(_source_errors(definition))
         or dict(_unless_errors(definition))
         or dict(_repeat_errors(definition))
@@ -268,6 +273,31 @@ def _build_step(step_id: str, step: _StepDocument) -> StepDefinition:
 def _schema_errors(definition: Definition) -> Iterator[tuple[str, str]]:
     if definition.inputs is not None and definition.input_schema is not None:
         yield "input_schema", "A definition has either `inputs` or `input_schema`. Remove one."
+
+
+def list_per_errors(
+    concurrency: int | None, per: str | None, schema: Mapping[str, Any] | None
+) -> Iterator[tuple[str, str]]:
+    """Yield the path and the problem of a `per` that limits nothing, or that the input does not declare."""
+    if per is None:
+        return
+    if not concurrency:
+        yield "per", f"`per` is {per!r}, but nothing is limited. Set `concurrency`."
+    models = (schema or {}).get("$defs", {})
+    rules: object = schema
+    for part in per.split("."):
+        resolved = resolve_schema(rules, models)
+        declared = resolved.get("properties")
+        if declared is None and resolved.get("type", "object") == "object":  # It takes any field.
+            return
+        if part not in (declared or {}):
+            choices = ", ".join(declared or ()) or "there is none"
+            yield (
+                "per",
+                f"`per` is {per!r}, but the input has no field {part!r} there. Use one of: {choices}.",
+            )
+            return
+        rules = (declared or {})[part]
 
 
 def _source_errors(definition: Definition) -> Iterator[tuple[str, str]]:

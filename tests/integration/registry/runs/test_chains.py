@@ -286,7 +286,7 @@ async def test_value_for_a_step_that_is_skipped_waits_for_the_next_run(flow: Flo
     assert [run["unread_values"] for run in await _chain(flow)] == [{"inbox": 1}] * 2
 
 
-async def test_retention_keeps_unread_values_for_as_long_as_the_last_run(flow: Flow) -> None:
+async def test_retention_keeps_unread_values_until_a_person_has_settled_them(flow: Flow) -> None:
     await _start(flow, INBOX)
     for key in "abc":
         await flow.post("steps/inbox/send", value=key, key=key)
@@ -296,7 +296,10 @@ async def test_retention_keeps_unread_values_for_as_long_as_the_last_run(flow: F
     async with flow.runs.api.pool.acquire() as conn:
         await expire_runs(conn, days=-1)
         assert await conn.fetchval("SELECT array_agg(key ORDER BY key) FROM sent_values") == ["b", "c"]
-        await flow.post("cancel")
+        last_id = (await flow.post("cancel")).json()["run_id"]
+        await expire_runs(conn, days=-1)
+        assert await conn.fetchval("SELECT count(*) FROM sent_values") == 2
+        await flow.runs.post(f"runs/{last_id}/steps/inbox/settle", reason="Nobody needs them.")
         await expire_runs(conn, days=-1)
         assert not await conn.fetchval("SELECT count(*) FROM sent_values")
 

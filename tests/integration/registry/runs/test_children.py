@@ -395,13 +395,16 @@ async def test_workspace_at_its_limit_still_finishes_a_parents_children(flow: Fl
     assert await flow.state() == ("completed", [])
 
 
-async def test_child_whose_key_is_taken_fails_its_job(flow: Flow) -> None:
+async def test_wait_for_a_key_counts_toward_the_timeout_of_the_step(flow: Flow) -> None:
     await flow.save("kid", {"gate": GATE}, key="only")
     await flow.runs.post("runs", definition="kid")
-    await flow.start(kid=call())
+    await flow.start(kid=call(timeout="1h"))
+    assert await _jobs(flow, "kid") == [("pending", None)]
 
-    assert await _jobs(flow, "kid") == [("failed", "child_not_started")]
-    assert "has the key 'only'" in (await flow.runs.get(flow.id))["status_text"]
+    await flow.runs.api.pool.execute("UPDATE jobs SET expires_at = now() WHERE expires_at IS NOT NULL")
+
+    assert await _jobs(flow, "kid") == [("failed", "child_timed_out")]
+    assert "waiting for another run with its key" in (await flow.runs.get(flow.id))["status_text"]
 
 
 async def test_timeout_of_the_step_fails_its_child(flow: Flow) -> None:

@@ -189,10 +189,13 @@ def test_undo_is_settled_without_an_outcome_and_a_pivot_with_one() -> None:
     loose = LooseEnds(["refund", "release"], [], ["ship", "mail"])
     none = LooseEnds([], [], [])
 
-    check_settlement("refund", loose, has_outcome=False)
-    check_settlement("ship", loose, has_outcome=True)
-    record = partial(check_settlement, has_outcome=True)
-    settle = partial(check_settlement, has_outcome=False)
+    def check(step_id: str, ends: LooseEnds, *, has_outcome: bool) -> None:
+        check_settlement(task(step_id), ends, has_outcome=has_outcome, child_id=None)
+
+    record = partial(check, has_outcome=True)
+    settle = partial(check, has_outcome=False)
+    settle("refund", loose)
+    record("ship", loose)
     assert_refused(partial(record, "refund", loose), "step.outcome_known", "has: ship, mail.")
     assert_refused(partial(record, "refund", none), "step.outcome_known", "has: none.")
     assert_refused(partial(settle, "ship", loose), "step.outcome", "--no-effect", "took_effect")
