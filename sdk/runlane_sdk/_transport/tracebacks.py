@@ -15,7 +15,13 @@ _OUTER_FRAMES: Final = 5
 _INNER_FRAMES: Final = 15
 _OMISSION: Final = "[Further exceptions left out]\n"
 _FRAME: Final = re.compile(r'[ |]+File "')
-_HIDDEN_FILES: Final = ("runlane_sdk/", "asyncio/base_events", "importlib/", "<frozen importlib")
+_HIDDEN_FILES: Final = (
+    "runlane_sdk/",
+    "asyncio/base_events",
+    "asgiref/sync",
+    "importlib/",
+    "<frozen importlib",
+)
 
 
 def format_traceback(error: BaseException) -> str:
