@@ -24,7 +24,8 @@ SCHEMA: Final = """
 CREATE SCHEMA chaos;
 CREATE TABLE chaos.commits (run_id text, step_id text, host text, token text, seen jsonb,
                             at timestamptz DEFAULT clock_timestamp());
-GRANT USAGE ON SCHEMA chaos TO runlane_worker;
+GRANT USAGE ON SCHEMA chaos TO runlane_worker, runlane_system;
+GRANT SELECT ON chaos.commits TO runlane_system;
 GRANT SELECT, INSERT ON chaos.commits TO runlane_worker;
 """
 """The table has no key, so that it would show a second commit."""
