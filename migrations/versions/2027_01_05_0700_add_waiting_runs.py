@@ -29,6 +29,7 @@ def upgrade() -> None:
     execute("""
 ALTER TABLE job_histories
   ADD COLUMN IF NOT EXISTS key_seed uuid,
+  ADD COLUMN IF NOT EXISTS utc_offset interval,
   ADD COLUMN IF NOT EXISTS is_reused boolean NOT NULL DEFAULT false,
   ADD COLUMN IF NOT EXISTS concurrency_key text,
   ADD COLUMN IF NOT EXISTS is_queued boolean NOT NULL DEFAULT false;

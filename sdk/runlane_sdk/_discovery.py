@@ -18,8 +18,13 @@ from typing import Any, Final
 from runlane_sdk._transport.protocol import WorkflowSpec
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.handlers import WorkHandler
+from runlane_sdk.tasks import Task
 
-_CALLER_METHODS: Final = ("start", "astart", "find", "afind")
+_CALLER_METHODS: Final = frozenset(
+    {"start", "astart", "find", "afind", "send", "asend", "backfill"}
+    | {"enqueue", "aenqueue", "map", "using", "item", "prepare", "follow_up"}
+)
+"""With these, an application uses a workflow or a task that may be another application's."""
 _CREATED: Final = "__runlane_workflows__"
 """The variable of a module that has, by name, the workflows that were created while it was imported."""
 
@@ -48,6 +53,12 @@ class HandlerGroup(ABC):
     def spec(self) -> WorkflowSpec: ...
 
 
+def is_importing() -> bool:
+    """Return whether the caller runs as part of a module's import."""
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return any(frame.f_globals.get("__name__") == "importlib._bootstrap" for frame in frames)
+
+
 def find_workflows(modules: Iterable[str]) -> tuple[WorkflowSpec, ...]:
     """Return the workflows that a worker with these modules serves.
 
@@ -58,16 +69,16 @@ def find_workflows(modules: Iterable[str]) -> tuple[WorkflowSpec, ...]:
     served = list_served(modules)
     for each in _list_only_started(modules, _list_candidates(modules)):
         if each not in served and _is_same_project(each.module, *modules):
-            _warn_once(each.name, each.module)
+            _warn_once(f"the workflow {each.name!r}", each.module)
     return tuple(each.spec for each in served)
 
 
 @cache
-def _warn_once(workflow: str, module: str) -> None:
+def _warn_once(work: str, module: str) -> None:
     logging.getLogger(__name__).warning(
-        "This worker does not serve the workflow %r, which its application only starts. If no other worker "
-        "does, add `--app %s`.",
-        workflow,
+        "This worker does not serve %s, which its application only starts. If no other worker does, add "
+        "`--app %s`.",
+        work,
         module,
     )
 
@@ -120,7 +131,7 @@ def _list_only_started(modules: Sequence[str], workflows: list[HandlerGroup]) ->
 
 
 def _list_started(module: str) -> list[object]:
-    """Return the workflows of other modules on which a module's source calls `start` or `find`."""
+    """Return the workflows and tasks that a module's source starts, enqueues or looks up."""
     try:
         tree = ast.parse(inspect.getsource(sys.modules[module]))
     except (OSError, TypeError, SyntaxError):
@@ -131,7 +142,7 @@ def _list_started(module: str) -> list[object]:
             value: object = sys.modules[module]
             for name in ast.unparse(node.value).split("."):
                 value = inspect.getattr_static(value, name, None)
-            if issubclass(type(value), HandlerGroup):
+            if issubclass(type(value), HandlerGroup | WorkHandler):
                 started.append(value)
     return started
 
@@ -179,11 +190,51 @@ def _list_members(value: Any) -> Iterable[Any]:
     return list(value) if type(value) in (list, tuple) else [value]
 
 
-def find_handlers(modules: Iterable[str], *, may_be_empty: bool = False) -> dict[str, WorkHandler[Any]]:
+def _list_imported_tasks(modules: Sequence[str], workflows: Sequence[HandlerGroup]) -> list[tuple[str, Any]]:
+    """Return the tasks of the project's other modules, except those that the application only enqueues."""
+    packages = {_get_package(each) for each in modules}
+    served = {each.module for each in workflows}
+    defined = {
+        module: [(place, each) for place, each in _list_variables(module, Task) if each.__module__ == module]
+        for module in list(sys.modules)
+        # A workflow's module goes with the workflow.
+        if _is_same_project(module, *modules)
+        and _get_variables(module).get("__file__")
+        and not _get_variables(module).get(_CREATED)
+    }
+    others = {module: tasks for module, tasks in defined.items() if tasks and module not in modules}
+    # A module that defines no work is the entry point for the modules beside it.
+    has_own_work = any(defined.get(each) or each in served for each in modules)
+    callers = [
+        name for name in list(sys.modules) if others and has_own_work and _get_package(name) in packages
+    ]
+    enqueued = [(name, task) for name in callers for task in _list_started(name)]
+    found = []
+    for module, tasks in others.items():
+        if any(caller != module and used is task for caller, used in enqueued for _, task in tasks):
+            found += [(place, task) for place, task in tasks if _is_triggered(task, module, packages)]
+        else:
+            found += tasks
+    return found
+
+
+def _is_triggered(task: WorkHandler[Any], module: str, packages: set[str]) -> bool:
+    """Return whether a task in a module that the application only enqueues must be served all the same."""
+    if not (task.kind.cron or task.kind.on):
+        return False
+    if _get_package(module) not in packages:
+        _warn_once(f"the task {task.kind.name!r}", module)
+    return _get_package(module) in packages
+
+
+def find_handlers(
+    modules: Iterable[str], *, may_be_empty: bool = False, follows_imports: bool = False
+) -> dict[str, WorkHandler[Any]]:
     """Import `modules` and return their work item handlers, keyed by the name of the kind that they handle.
 
     A handler is found if it is a module-level variable, or in a module-level list, tuple or class. The
-    steps of each served workflow count too, and so do the tasks that its module defines.
+    steps of each served workflow count too, and so do the tasks that its module defines. With
+    `follows_imports`, so do the tasks of the other modules that this process has imported from the project.
 
     Raises:
         InvalidInput: A module has no handler, unless `may_be_empty` (`kind.no_handler`), or a kind has two
@@ -192,9 +243,10 @@ def find_handlers(modules: Iterable[str], *, may_be_empty: bool = False) -> dict
     modules = list(modules)
     workflows = list_served(modules)
     found = [(f"the workflow {each.name}", step) for each in workflows for step in each.list_handlers()]
+    imported = _list_imported_tasks(modules, workflows) if follows_imports else []
     for module in modules:
         own = list(_list_variables(module, WorkHandler))
-        if not (own or may_be_empty or workflows):
+        if not (own or may_be_empty or workflows or imported):
             detail = f"Module {module} has no handlers. Define or import a @task function in it."
             raise InvalidInput(detail, code="kind.no_handler")
         found += own
@@ -210,4 +262,6 @@ def find_handlers(modules: Iterable[str], *, may_be_empty: bool = False) -> dict
             detail = f"Work kind {name} has two handlers, {places[name]} and {place}. Rename one kind."
             raise InvalidInput(detail, code="kind.duplicate")
         places[name] = place
+    for _, member in imported:
+        handlers.setdefault(member.kind.name, member)
     return handlers

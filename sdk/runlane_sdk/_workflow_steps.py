@@ -303,7 +303,7 @@ class StepBuilder:
     def _warn_of_shift(self, step: StepRef[object]) -> None:
         """Warn if a tolerated failure would move the later results of a fan-out to other places."""
         source: StepRef[object] | None = step
-        while source and "for_each" in source.document:
+        while source is not None and "for_each" in source.document:
             if "tolerance" in source.document:
                 frames = [frame for frame, _ in traceback.walk_stack(currentframe())]
                 own = takewhile(lambda frame: frame.f_globals.get("__package__") == __package__, frames)

@@ -1,6 +1,7 @@
 """The handle of a run, and the typed references to its steps."""
 
 import asyncio
+import logging
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -10,6 +11,7 @@ from uuid import UUID
 
 from pydantic import BaseModel, ValidationError
 
+from runlane_sdk._discovery import is_importing
 from runlane_sdk._engine.step_graph import UNSUCCESSFUL, Condition
 from runlane_sdk._values.snapshots import FindModule, take_snapshot
 from runlane_sdk._values.untyped import as_plain_json
@@ -67,6 +69,21 @@ class StepRef(Generic[T_co]):
             raise TypeError(f"Step {self.step_id!r} has no function to call. Start a run of its workflow.")
         return self.task(*args, **kwargs)
 
+    def __bool__(self) -> bool:
+        """Raise `TypeError`, because a function that tests a reference has forgotten to take its result.
+
+        During an import, this only warns, so that an application which is already deployed still loads.
+        """
+        name = self.step_id
+        problem = (
+            f"{name!r} refers to a step of the workflow {self.workflow!r}, and is neither true nor false. To "
+            f"use its result, add the parameter `{name}` to the function. Otherwise, compare it with None."
+        )
+        if not is_importing():
+            raise TypeError(problem)
+        logging.getLogger(__name__).warning(problem)
+        return True
+
     def __reduce__(self) -> str:
         """Pickle by name, like a function, so that a process pool can call the step."""
         return str(vars(self).get("__qualname__", self.step_id))
@@ -107,7 +124,7 @@ class ChildRef(StepRef[T_co]):
 
     @cached_property
     def job_type(self) -> ValueType:
-        return _ChildResultType(self.result.job_type.annotation if self.result else None)
+        return _ChildResultType(self.result.job_type.annotation if self.result is not None else None)
 
 
 class _ChildResultType(ValueType):

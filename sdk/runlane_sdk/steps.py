@@ -104,7 +104,7 @@ class Step(BaseModel, frozen=True):
     """
     input: dict[str, Any] = {}
     scheduled_at: datetime | None = None
-    """When the run's schedule was due, in UTC and without jitter. A rerun keeps it."""
+    """When the run's schedule was due, in the schedule's time zone and without jitter. A rerun keeps it."""
     upstream: dict[str, str] = {}
     """The status of each step that this one needs, directly or not."""
     tasks: dict[str, StepTask] = Field({}, repr=False)

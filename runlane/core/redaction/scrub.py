@@ -60,6 +60,9 @@ _is_short_words: Final = re.compile(
 ).fullmatch
 """Text without long words, flags and URLs, in which only a name or `AKIA` can introduce a credential."""
 
+_RUN_KEY: Final = re.compile(rf"('{UUID_PATTERN}' (?:already has|has|with) the key '[^'\n]{{1,300}}')")
+"""How Runlane's own messages name a run's key. It can look like a token, but every list of runs shows it."""
+
 _MAX_PASSES: Final = 4
 _PAIR_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
 _FIELD_NAME: Final = re.compile(r"[a-z_.:-]{0,32}")
@@ -165,7 +168,9 @@ def is_plain_record(values: Mapping[str, object]) -> bool:
 
 def scrub_text(text: str) -> str:
     """Mask credentials and long tokens in free text, such as an error message. Idempotent."""
-    masked = _repeat_until_stable(_mask_text, text[:MAX_SCAN_LENGTH])
+    parts = _RUN_KEY.split(text[:MAX_SCAN_LENGTH])
+    parts[::2] = [_repeat_until_stable(_mask_text, each) for each in parts[::2]]
+    masked = "".join(parts)
     return _truncate(masked) if len(text) > MAX_SCAN_LENGTH or len(masked) > MAX_SCAN_LENGTH else masked
 
 

@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from sqlalchemy import select, update
 from sqlalchemy.dialects.postgresql import insert
@@ -404,7 +405,7 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
         supplied_by=schedule.supplied_by,
         key=template.get("key"),
         timeout_s=template.get("timeout_s"),
-        scheduled_at=firing.due_at,
+        scheduled_at=firing.due_at.astimezone(ZoneInfo(schedule.timing.time_zone)),
     )
     return (await start_run(conn, start)).run_id
 

@@ -14,6 +14,7 @@ from uuid import UUID
 
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP
+from runlane.registry.jobs.elements import LACKS_RESULT
 from runlane.registry.jobs.task_jobs import STOP_WAIT_S
 from runlane.registry.jobs.workflow_jobs import JobEnding, end_jobs
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, IN_PROGRESS, LIVE_JOB, PENDING, is_rerun
@@ -101,6 +102,11 @@ FROM run_steps own, run_steps s, LATERAL (
   SELECT * FROM jobs WHERE run_id = coalesce(s.copied_from, s.run_id) AND step_id = s.step_id
     AND status = {COMPLETED} {AS_LOOKUP}) j
 WHERE own.run_id = $1 AND own.step_id = $2 AND s.run_id = $3 AND s.step_id = own.config ->> 'result'
+"""
+
+_MARK_MISSING_RESULT: Final = f"""
+UPDATE jobs j SET spec = spec || '{{"{LACKS_RESULT}": true}}' FROM run_steps s
+WHERE j.id = $1 AND (s.run_id, s.step_id) = (j.run_id, j.step_id) AND s.config ? 'result'
 """
 
 # A grandchild that needs a person comes first, because that decides whether the failure can be tolerated.
@@ -201,8 +207,15 @@ async def copy_result(
 ) -> JobEnding:
     """Return how a job ends with the result of a completed child, whose suppliers become the parent's."""
     await conn.execute(_RETURN_SUPPLIERS, run_id, child_id)
-    value, snapshot, release = await conn.fetchrow(_RESULT, run_id, step_id, child_id) or (None, None, None)
+    if not (found := await conn.fetchrow(_RESULT, run_id, step_id, child_id)):
+        await mark_missing_result(conn, job_id)
+    value, snapshot, release = found or (None, None, None)
     return JobEnding(job_id, result=value, snapshot=snapshot, release=release)
+
+
+async def mark_missing_result(conn: Connection, job_id: UUID) -> None:
+    """Let later steps see a job as skipped, if it was to get a result. For its undo, it is an effect."""
+    await conn.execute(_MARK_MISSING_RESULT, job_id)
 
 
 async def lock_reused_work(conn: Connection, job_ids: Sequence[UUID]) -> dict[UUID, UUID]:

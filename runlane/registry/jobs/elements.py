@@ -40,8 +40,12 @@ SELECT coalesce(validation -> 'values', input) -> $3::text FROM job_histories
 WHERE workspace_id = $1 AND id = $2
 """
 
+LACKS_RESULT: Final = "lacks_result"
+"""The mark in the `spec` of a job whose child has completed, but has skipped its `result` step."""
+
 _JOBS: Final = f"""
-SELECT subject_id, status, result, snapshot, spec -> 'position' AS position,
+SELECT subject_id, CASE WHEN spec ? '{LACKS_RESULT}' THEN '{JobStatus.SKIPPED}' ELSE status END AS status,
+  result, snapshot, spec -> 'position' AS position,
   coalesce(spec ->> 'identity', subject_id::text) AS identity
 FROM jobs j
 WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND subject_id > $4 AND NOT {is_rerun("j")}

@@ -28,6 +28,7 @@ from runlane.registry.definitions.service import (
     find_definition,
 )
 from runlane.registry.jobs import child_jobs
+from runlane.registry.jobs.elements import LACKS_RESULT
 from runlane.registry.jobs.step_counts import count_step_jobs
 from runlane.registry.jobs.task_jobs import STOP_WAIT_S
 from runlane.registry.jobs.workflow_jobs import RECORDED, JobEnding, end_jobs, start_jobs
@@ -86,6 +87,7 @@ SELECT DISTINCT ON (1) coalesce(e.spec ->> 'identity', '') AS identity, e.status
   e.snapshot, e.child_id, e.is_outcome_unknown, coalesce(e.release, h.release) AS release,
   h.release AS parent_release,
   CASE WHEN e.run_id = ANY (s.resumes) THEN e.run_id END AS copied_from,
+  e.spec ? '{LACKS_RESULT}' AS lacks_result,
   (SELECT input_digest FROM job_histories WHERE id = e.child_id) AS input_digest,
   (SELECT coalesce(key_seed, id) FROM job_histories WHERE id = e.child_id) AS key_seed,
   (SELECT id FROM job_histories WHERE parent_id = e.run_id AND parent_job_id = e.id AND {IS_LAST}) AS last_id
@@ -256,6 +258,8 @@ class _Starter:
             earlier = None
         if earlier and earlier["status"] == JobStatus.COMPLETED:
             await self._conn.execute(_LINK, job["id"], earlier["child_id"], earlier["copied_from"])
+            if earlier["lacks_result"]:
+                await child_jobs.mark_missing_result(self._conn, job["id"])
             kept = {name: earlier[name] for name in ("result", "snapshot", "release")}
             await end_jobs(self._conn, [JobEnding(job["id"], **kept)])
             return None

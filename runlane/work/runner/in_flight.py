@@ -25,7 +25,7 @@ from runlane.work.model import (
     NewItem,
     build_item,
 )
-from runlane.work.registry import build_payload_validator, require_kind
+from runlane.work.registry import BUILT_IN, build_payload_validator, require_kind
 from runlane.work.retry_backoff import retry_delay
 from runlane.work.runner.process import ChildProcess
 from runlane.work.states import INTERRUPTED, INTERRUPTED_ERROR, SKIPPED, SNOOZE_LIMIT
@@ -180,13 +180,22 @@ def crash_result(item: InFlightItem, exit_status: str) -> AttemptReport:
     )
 
 
-def timeout_result(item: InFlightItem, ready: ReadyMessage) -> AttemptFailure:
+def timeout_result(item: InFlightItem, ready: ReadyMessage, *, is_pivot: bool) -> AttemptFailure:
     """Build the report for a work item that timed out. It is retried only if its task asks for that."""
     error = f"The attempt exceeded its timeout of {item.limits.timeout.total_seconds():g} s."
     failure = replace(_permanent_failure(item, "work.timed_out", error), reason="timeout")
-    if item.claimed.kind not in ready.retried_timeouts:
+    kind = item.claimed.kind
+    if not (kind in ready.retried_timeouts or (kind in ready.retried_failures and not is_pivot)):
+        reason = "a pivot may have taken effect" if is_pivot else "timeouts are not retried by default"
+        _explain_no_retry(item, reason, "TimeoutError")
         return failure
     return replace(failure, is_transient=True, max_attempts=item.limits.max_attempts, delay=_next_delay(item))
+
+
+def _explain_no_retry(item: InFlightItem, reason: str, error_type: str) -> None:
+    if item.claimed.failures + 1 < item.limits.max_attempts and item.claimed.kind not in BUILT_IN:
+        note = f"This attempt is not retried, because {reason}. To retry it, name {error_type} in retry_on."
+        item.log.add("INFO", "runlane", note)
 
 
 def _next_delay(item: InFlightItem, min_delay: timedelta = timedelta(0)) -> timedelta:
@@ -230,6 +239,8 @@ def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport
         limit = timedelta(seconds=failure.snooze_limit_s)
         report = _permanent_failure(item, SNOOZE_LIMIT, SnoozeLimitReached.after(limit).detail)
         return replace(report, reason=SNOOZE_LIMIT, delay=min_delay, snooze_limit=limit, had_no_effect=True)
+    if failure.could_be_retried:
+        _explain_no_retry(item, "its error does not count as transient", failure.error_type or "its class")
     return AttemptFailure(
         claimed.ref,
         describe_failure(failure),

@@ -196,6 +196,8 @@ class ReadyMessage(Payload):
     has_stop_hooks: bool = False
     retried_timeouts: frozenset[str] = frozenset()
     """The kinds whose `retry_on` names `TimeoutError`."""
+    retried_failures: frozenset[str] = frozenset()
+    """The kinds that have `max_attempts` without `retry_on`."""
     sources: tuple[str, ...] = ()
     """The folder of installed packages, and the paths of the packages and modules imported from elsewhere."""
 
@@ -325,6 +327,8 @@ class FailureMessage(_ResultMessage):
     code: Annotated[str, Field(max_length=MAX_CODE_LENGTH)]
     error_type: Annotated[str, Field(max_length=MAX_CODE_LENGTH)] | None = None
     is_transient: bool
+    could_be_retried: bool = False
+    """Whether it is permanent only because `retry_on` does not name it."""
     is_skip: bool = False
     had_no_effect: bool = False
     delay_s: Annotated[float, Field(ge=0, le=MAX_REQUESTED_DELAY.total_seconds())] = 0.0
@@ -467,6 +471,8 @@ def build_failure(
         code=_storable(str(classification.code))[:MAX_CODE_LENGTH],
         error_type=type(error).__name__[:MAX_CODE_LENGTH],
         is_transient=bool(classification.is_transient),
+        could_be_retried=isinstance(error, Exception)
+        and not (classification.is_transient or isinstance(error, PermanentError)),
         is_skip=is_skip(error),
         had_no_effect=_denies_effect(error),
         delay_s=(snooze or classification).delay.total_seconds(),

@@ -27,6 +27,7 @@ from multiprocessing.process import BaseProcess
 from typing import Any, Final, NoReturn, Protocol
 from weakref import WeakSet
 
+from runlane_sdk._discovery import is_importing
 from runlane_sdk.runner.leftovers import Scheduled, serves_process
 
 _STANDARD_OUTPUTS: Final = {"stdout": 1, "stderr": 2}
@@ -279,7 +280,7 @@ def _write(owner: Owner, _write: Callable[..., int], data: bytes) -> int:
 
 
 def _refuse(call: str, owner: Owner, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    if not _is_importing():
+    if not is_importing():
         owner.refuse(call)
     return original(*args, **kwargs)
 
@@ -289,17 +290,9 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
         return
     if event in _SPAWN_EVENTS:
         owner.belongings.has_spawned = True
-    elif not _is_importing() and (event == "os.chdir" or _changes_environment(*args)):
+    elif not is_importing() and (event == "os.chdir" or _changes_environment(*args)):
         owner.refuse(event if event == "os.chdir" else "os.environ")
 
 
 def _changes_environment(name: bytes, value: bytes | None = None) -> bool:
     return os.environb.get(name) != value
-
-
-def _is_importing() -> bool:
-    """Return whether the caller is a module that is being imported, which would affect the process anyway."""
-    frame: Any = sys._getframe()
-    while frame and frame.f_globals.get("__name__") != "importlib._bootstrap":
-        frame = frame.f_back
-    return frame is not None

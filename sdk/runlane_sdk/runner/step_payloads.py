@@ -102,7 +102,7 @@ def _takes_only_scalars(
     return (
         workflow.input.is_plain_json
         and all(each in JSON_SCALARS for each in handler.parameters.values())
-        and all(each and each.result_type in JSON_SCALARS for each in writers)
+        and all(each is not None and each.result_type in JSON_SCALARS for each in writers)
     )
 
 
@@ -201,7 +201,7 @@ class _Arguments:
 
     def _find_writer(self, step_id: str) -> ValueType:
         """Return the type of the result of one of a step's jobs, or raise `ValueError` if it is not known."""
-        if self._workflow and (step := self._workflow.steps.get(step_id)):
+        if self._workflow and (step := self._workflow.steps.get(step_id)) is not None:
             return step.job_type
         run = self._steps[step_id]["run"]
         if isinstance(task := WorkHandler.by_name.get(run.removeprefix(TASK_PREFIX)), Task):
@@ -269,12 +269,12 @@ class _Arguments:
     def _has_changed(self, step_id: str) -> bool:
         """Return whether a step has other types here than in the run."""
         step = self._workflow and self._workflow.steps.get(step_id)
-        return bool(step and step.document.get("signature") != self._steps[step_id].get("signature"))
+        return step is not None and step.document.get("signature") != self._steps[step_id].get("signature")
 
     def _read_config(self) -> None:
         """Pass the objects that the workflow's code has given, unless the run has other values."""
         step = self._workflow.steps.get(self._job.step_id) if self._workflow else None
-        for name, value in step.fixed.items() if step else ():
+        for name, value in step.fixed.items() if step is not None else ():
             if name not in self.plain:
                 continue
             if self.plain[name] == dump_option(value):

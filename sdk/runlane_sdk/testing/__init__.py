@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import json
+import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -23,6 +24,7 @@ from runlane_sdk._transport.protocol import (
     ExtendMessage,
     ProgressMessage,
     UsageMessage,
+    build_failure,
     build_success,
 )
 from runlane_sdk._values.codec import to_json
@@ -34,7 +36,14 @@ from runlane_sdk._values.values import dump_plain
 from runlane_sdk.client import CANCEL, FIND_KEY, GET_ITEM, QUEUE_OVERRIDES, EnqueueOptions, ItemHandle
 from runlane_sdk.effects import REPEATED_DEPENDENCY, ArgsT, AttemptEffects, Function, ResultT
 from runlane_sdk.errors import InvalidInput, PermanentError, Skip, WorkFailed, is_skip
-from runlane_sdk.handlers import GET_RESULTS, CurrentItem, HandlerContext, WorkHandler, use_context
+from runlane_sdk.handlers import (
+    GET_RESULTS,
+    CurrentItem,
+    HandlerContext,
+    WorkHandler,
+    is_handler_running,
+    use_context,
+)
 from runlane_sdk.hooks import attempt_hooks, run_hooks
 from runlane_sdk.kinds import Payload, WorkKind, split_defaults
 from runlane_sdk.models import Finding, Host, Run, Service, WorkItem
@@ -288,7 +297,7 @@ class InlineQueue:
         the latest run.
         """
         found = self._runs.get_run(run.id).latest
-        self._api.time_out(found, found.get_step(get_step_id(step, found.name)) if step else None)
+        self._api.time_out(found, found.get_step(get_step_id(step, found.name)) if step is not None else None)
         self._api.advance()
 
     def end_retest(self, run: RunHandle | Run, step: StepRef[object] | str, result: RetestResult) -> None:
@@ -418,12 +427,18 @@ class InlineQueue:
             return self._record(kind, replace(item, payload=parsed, attempt=snoozes.count + 1), link, options)
 
         try:
-            if not any(each.reason == Skip.default_code for each in after):
+            if any(each.status in ("failed", "runnable") for each in after):
+                ending = {"status": "runnable"}  # It waits until someone retries its dependency.
+            elif not any(each.reason == Skip.default_code for each in after):
                 ending = {"status": "done", "result": snoozes.run(call)}
         except Exception as error:
-            if not is_skip(error):
+            if is_skip(error):
+                ending["last_error"] = str(error)
+            elif is_handler_running():  # As on a server, the caller learns of it only through the handle.
+                logging.getLogger(__name__).exception("The enqueued task %s failed.", kind.kind.name)
+                ending = {"status": "failed", "last_error": build_failure(error).message}
+            else:
                 raise
-            ending["last_error"] = str(error)
         ending |= {"attempt": snoozes.count + 1, "snoozes": snoozes.count}
         self._items[item.id] = self._items[item.id].model_copy(update=ending)
         self._keys |= {key: item.id} if key else {}
@@ -486,8 +501,10 @@ class InlineQueue:
             return encode(self._wait(value) if inspect.isawaitable(value) else value)
 
     def result(self, item_id: UUID, timeout: float | None = None) -> Any:
-        if (item := self._get_item(item_id)).status == "cancelled":
+        if (item := self._get_item(item_id)).status in ("cancelled", "failed"):
             raise WorkFailed.from_item(item)
+        if item.status == "runnable":
+            raise WorkFailed(f"Item {item_id} is blocked by a dependency that has failed.", item)
         return item.result
 
     async def aresult(self, item_id: UUID, timeout: float | None = None) -> Any:  # noqa: ASYNC109

@@ -55,6 +55,7 @@ def _mark_pivot(step: InlineStep, child: InlineRun) -> None:
 def _copy_result(step: InlineStep, job: Job, child: InlineRun) -> None:
     _mark_pivot(step, child)
     source = child.last.steps.get(step.config.get("result", ""))
+    job.lacks_result = bool(source and not any(each.is_completed for each in source.jobs))
     job.end(source.result if source else Outcome())
 
 
@@ -133,6 +134,7 @@ def _start_job(store: RunStore, run: InlineRun, step: InlineStep, job: Job, earl
     if earlier and own and earlier.is_completed:
         job.child = own
         job.is_kept = earlier.is_kept
+        job.lacks_result = earlier.lacks_result
         job.end(earlier.outcome)
         return
     values, key = definition.prepare_start(given.values)

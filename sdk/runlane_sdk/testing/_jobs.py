@@ -91,9 +91,13 @@ def _build_jobs(run: InlineRun, step: InlineStep, list_inventory: ListInventory)
         for job in source.jobs:
             spec = {"position": job.spec.get("position"), "identity": job.identity}
             element = {"element": job.outcome.value, "snapshot": job.outcome.snapshot}
-            jobs.append(Job(job.subject_id, spec | (element if job.is_completed else missing)))
+            jobs.append(
+                Job(
+                    job.subject_id, spec | (element if job.is_completed and not job.lacks_result else missing)
+                )
+            )
         return jobs
-    if not (source.jobs and source.jobs[0].is_completed):
+    if not (source.jobs and source.jobs[0].is_completed) or source.jobs[0].lacks_result:
         return [Job(FIRST_SUBJECT, missing)]
     return _build_element_jobs(source.result.value, source.result.snapshot)
 

@@ -68,6 +68,8 @@ class Job:
     is_kept: bool = False
     """Whether its outcome is that of a job in an earlier run."""
     child: "InlineRun | None" = None
+    lacks_result: bool = False
+    """Whether its child has skipped the step that gives the result."""
     is_reuse: bool = False
     """Whether it has the result of a child that it did not start."""
     awaited: "InlineRun | None" = None

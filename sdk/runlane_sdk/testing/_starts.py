@@ -3,7 +3,7 @@
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from datetime import UTC, date, datetime
+from datetime import date, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -93,7 +93,9 @@ def start_run(store: RunStore, body: Mapping[str, Any], *, reuse: bool | None = 
     )
     program = Program(definition, values)
     given_time = body.get("scheduled_at")
-    scheduled_at = datetime.fromisoformat(given_time).astimezone(UTC) if given_time else None
+    scheduled_at = datetime.fromisoformat(given_time) if given_time else None
+    if scheduled_at and definition.name in DECLARED and (spec := DECLARED[definition.name].spec).cron:
+        scheduled_at = scheduled_at.astimezone(parse_time_zone(spec.time_zone))
     return store.start_run(program, key, RunLinks(program.input, scheduled_at=scheduled_at), validation)
 
 

@@ -5,7 +5,7 @@ import json
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any, Final, Protocol
 from uuid import UUID, uuid4
@@ -285,7 +285,9 @@ def read_results(task: JobTask, step_id: str, subject_id: UUID | None = None) ->
             return [JobResult(subject_id=task.job.subject_id, value=sent.value, snapshot=sent.snapshot)]
         return [job.as_result() for job in jobs if not job.is_kept]  # The effects of the others stand.
     is_unused = source.received and source.status is not StepStatus.COMPLETED
-    return [] if is_unused else [job.as_result() for job in jobs]
+    skipped = {job for job in jobs if job.lacks_result and source.definition.for_each}
+    results = (replace(job, status=JobStatus.SKIPPED) if job in skipped else job for job in jobs)
+    return [] if is_unused else [job.as_result() for job in results]
 
 
 def _with_result(handler: WorkHandler[Any], result: object) -> WorkHandler[Any]:

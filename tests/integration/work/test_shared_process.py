@@ -174,6 +174,22 @@ async def test_cancellation_and_timeout_stop_only_their_attempts(app: App) -> No
     assert (len(app.pids("waited")), app.isolated) == (1, {})
 
 
+async def test_max_attempts_covers_timeouts_except_for_a_pivot_or_with_retry_on(app: App) -> None:
+    payload = encode_json({"folder": str(app.runner.folder)})
+    pivot = await app.runner.enqueue("", "wait_twice", payload=payload, provenance={"is_pivot": True})
+    plain, picky = [await app.add(kind) for kind in ("wait_twice", "wait_picky")]
+    unlisted = await app.add("give_up")
+    app.open("give_up")
+    async with app.worker():
+        outcomes = [await app.outcomes(item, "failed") for item in (plain, picky, pivot, unlisted)]
+
+    assert outcomes == [["retried", "failed"], ["failed"], ["failed"], ["failed"]]
+    assert "a pivot may have taken effect" in await app.log_of(pivot)
+    assert "name TimeoutError in retry_on" in await app.log_of(picky)
+    assert "name ValueError in retry_on" in await app.log_of(unlisted)
+    assert await app.log_of(plain) == ""
+
+
 @pytest.mark.parametrize("how", ["exit", "exit_in_task"])
 async def test_exit_fails_only_its_attempt(app: App, how: str) -> None:
     async with app.worker():

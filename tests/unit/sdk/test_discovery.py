@@ -37,6 +37,8 @@ def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     yield tmp_path / "own/store/app.py"
     for name in ("factory", "vendor", "billing", "twin", "mailing", "store", "store.app", "store.flows"):
         sys.modules.pop(name, None)
+    for name in ("cleanup", "store.cleanup"):
+        sys.modules.pop(name, None)
 
 
 @pytest.mark.parametrize(
@@ -92,3 +94,49 @@ def test_worker_says_which_workflow_of_its_folder_it_leaves_out(
     find_workflows(["store.app"])
 
     assert "add `--app mailing`" in caplog.text
+
+
+CLEANUP = """
+from runlane_sdk import task
+@task
+def sweep(): ...
+@task(cron="@daily")
+def nightly(): ...
+"""
+OWN_TASK = "from runlane_sdk import task\n@task(name='own')\ndef own(): ...\n"
+
+
+@pytest.mark.parametrize(
+    ("path", "source", "served"),
+    [
+        ("own/cleanup.py", "import cleanup", ["sweep", "nightly"]),
+        ("own/cleanup.py", "import billing, cleanup", ["act", "sweep", "nightly"]),
+        ("own/cleanup.py", "import cleanup\ndef go(): cleanup.sweep.enqueue()", ["sweep", "nightly"]),
+        ("own/cleanup.py", OWN_TASK + "import cleanup\ndef go(): cleanup.sweep.enqueue()", ["own"]),
+        ("own/store/cleanup.py", OWN_TASK + "from store import cleanup", ["own", "sweep", "nightly"]),
+        (
+            "own/store/cleanup.py",
+            OWN_TASK + "from . import cleanup\ncleanup.sweep.using()",
+            ["own", "nightly"],
+        ),
+        ("other/cleanup.py", OWN_TASK + "import cleanup", ["own"]),
+    ],
+)
+def test_worker_serves_imported_tasks_but_not_those_that_it_only_enqueues(
+    app: Path, path: str, source: str, served: list[str]
+) -> None:
+    (app.parents[2] / path).write_text(CLEANUP)
+    app.write_text(source)
+
+    found = find_handlers(["store.app"], follows_imports=True)
+
+    assert [name.rpartition(".")[2] for name in found] == served
+
+
+def test_reference_that_is_tested_during_an_import_only_warns(
+    app: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    app.write_text(FLOW + "needs = [step for step in flow.steps.values() if step]")
+
+    assert list(find_handlers(["store.app"])) == ["store.app.act"]
+    assert "compare it with None" in caplog.text

@@ -13,8 +13,10 @@ import pytest_asyncio
 
 from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance import invariants
+from runlane.registry.runs import task_functions
 from runlane.work.chains import MAX_EVENT_HOPS
 from runlane.work.claims import claim_items
+from runlane.work.functions import CallContext
 from tests.support.databases import Database, open_loader
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.seeds import list_seeds
@@ -600,3 +602,36 @@ async def test_thousand_runs_behind_a_limit_begin_in_order_and_hold_up_no_other(
     assert all(earlier[0] < later[0] for earlier, later in pairwise(spans))
     assert max(sum(began <= now < ended for began, ended in spans) for now, _ in spans) == 2
     assert times[other][1] < spans[500][0]
+
+
+async def test_steps_and_children_see_the_scheduled_time_in_its_zone(server: ServerShop) -> None:
+    await server.save("kid", {"jobs": {"work": echo()}})
+    path = await _create_schedule(server, time_zone="Asia/Tokyo")
+    await server.save("report", {"jobs": {"sum": echo(), "kid": call("kid")}})
+    await server.request(f"{path}/backfill", start="2026-01-05", end="2026-01-05")
+
+    contexts = [CallContext(server.pool, server.flow.queue.workspace_id, t.id) for t in await server.claim()]
+    times = [str((await task_functions._get_step(each, each.item_id)).scheduled_at) for each in contexts]
+
+    assert times == ["2026-01-05 00:00:00+09:00"] * 2
+
+
+async def test_child_that_skips_its_result_is_a_skipped_element(shop: Shop) -> None:
+    await shop.save("kid", {"jobs": {"work": echo()}})
+    kids = {"run": "child", "for_each": "$input.all", "config": {"workflow": "kid", "result": "work"}}
+    await shop.save("parent", {"jobs": {"kids": kids, "each": echo("kids") | {"for_each": "kids"}}})
+    parent = await shop.start("parent", all=[{"n": 1}, {"n": 2}])
+    skipped, empty = await shop.find("work")
+
+    await shop.engine.finish(skipped.id, "skip", None)
+    await shop.engine.finish(empty.id, "complete", None)
+
+    await shop.do("each")
+    assert await shop.read_statuses(parent) == ["completed"]
+
+
+async def test_error_shows_a_key_that_looks_like_a_token(server: ServerShop) -> None:
+    key = "9f86d081884c7d659a2feaa0c55ad015"
+    await server.start("cart", customer=key)
+
+    assert key in (await server.request("runs", definition="cart", input={"customer": key}))["detail"]

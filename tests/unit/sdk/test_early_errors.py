@@ -1,0 +1,106 @@
+"""Mistakes fail early, and an option means the same in a step as in a task."""
+
+from datetime import UTC, date, datetime
+from typing import Any, Literal
+
+import pytest
+from pydantic import BaseModel
+
+from runlane_sdk import RunFailed, Skip, WorkFailed, Workflow, current_step, task
+from runlane_sdk.testing import runlane_event_loop, runlane_queue  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("runlane_queue")
+
+
+class Add(BaseModel):
+    sku: str
+
+
+class Checkout(BaseModel):
+    card: str
+
+
+class Basket(BaseModel):
+    lines: list[Add]
+
+
+def test_reference_that_is_tested_for_truth_names_the_missing_parameter() -> None:
+    shop = Workflow("shop")
+
+    @shop.step
+    def in_stock() -> bool:
+        return False
+
+    @shop.step(needs=[in_stock])
+    def ship() -> str:
+        return "shipped" if in_stock else "held"
+
+    with pytest.raises(RunFailed, match="add the parameter `in_stock`"):
+        shop.start().result(ship)
+    assert in_stock() is False
+
+
+def test_signal_can_have_a_union_or_a_literal_type() -> None:
+    """`make check` also runs mypy on this."""
+    cart = Workflow("cart")
+    message = cart.receive("message", Add | Checkout)
+    speed = cart.receive("speed", Literal["fast", "slow"], optional=True)
+    run = cart.start()
+
+    run.send(message, Checkout(card="visa"))
+    run.send(speed, "fast")
+
+    assert run.result(message) == Checkout(card="visa")
+
+
+def test_scheduled_time_is_in_the_zone_of_the_schedule() -> None:
+    nightly = Workflow("nightly", cron="0 2 * * *", time_zone="Asia/Tokyo")
+
+    @nightly.step
+    def day() -> date | None:
+        scheduled_at = current_step().scheduled_at
+        return scheduled_at and scheduled_at.date()
+
+    assert nightly.start(scheduled_at=datetime(2026, 1, 4, 17, tzinfo=UTC)).result(day) == date(2026, 1, 5)
+
+
+def test_child_that_skips_its_result_is_a_skipped_element() -> None:
+    line = Workflow("line", Add)
+
+    @line.step
+    def price(sku: str) -> int:
+        if sku == "gift":
+            raise Skip("It is free.")
+        return len(sku)
+
+    basket = Workflow("basket", Basket)
+    prices = basket.children("prices", line, "lines", result=price)
+
+    @basket.for_each(prices)
+    def taxed(amount: int) -> int:
+        return amount + 1
+
+    @basket.step
+    def total(prices: list[int], taxed: list[int | None]) -> list[Any]:
+        return [prices, taxed]
+
+    assert basket.start(Basket(lines=[Add(sku="gift"), Add(sku="tea")])).result(total) == [[3], [None, 4]]
+
+
+def test_task_that_fails_does_not_fail_the_step_that_has_enqueued_it() -> None:
+    @task(name="mail")
+    def mail() -> None:
+        raise ValueError("No such address.")
+
+    handles = []
+    sale = Workflow("sale")
+
+    @sale.step
+    def confirm() -> None:
+        handles.append(mail.enqueue())
+
+    assert sale.start().wait().status == "completed"
+    with pytest.raises(WorkFailed, match="No such address"):
+        handles[0].result()
+    with pytest.raises(ValueError, match="No such address"):
+        mail.enqueue()
