@@ -1,6 +1,8 @@
 """Side effects that a handler asks the queue worker to perform, and a buffer that collects them."""
 
+import hashlib
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass
 from datetime import date, time, timedelta
@@ -135,6 +137,8 @@ class RunStart(BaseModel, frozen=True):
     input_snapshot: str | None = None
     is_input_validated: bool = False
     scope: dict[str, Any] = {}
+    origin: str = ""
+    """What has asked for the run. Its idempotency keys derive from this, so that they survive a restore."""
 
 
 def encode_event(name: str, data: Fields) -> str:
@@ -174,6 +178,7 @@ class AttemptEffects:
     events: list[tuple[str, str]] = field(default_factory=list)
     run_starts: list[tuple[str, str]] = field(default_factory=list)
     """The workflows to start, each with the JSON of its `RunStart`."""
+    _equal_starts: Counter[str] = field(default_factory=Counter)
     _write_bytes: int = 0
     _usage: dict[str, float] = field(default_factory=dict)
     _follow_ups: list[FollowUp] = field(default_factory=list)
@@ -265,6 +270,10 @@ class AttemptEffects:
 
     def start_run(self, workflow: str, start: RunStart) -> None:
         """Buffer the start of a run. Raises `InvalidInput` (`work.follow_up`) if that exceeds a limit."""
+        if start.origin:  # A repeated attempt may ask for its runs in another order.
+            identity = f"{workflow}/{hashlib.blake2s(start.model_dump_json().encode()).hexdigest()}"
+            self._equal_starts[identity] += 1
+            start = start.model_copy(update={"origin": f"{identity}/{self._equal_starts[identity]}"})
         text = start.model_dump_json(exclude_defaults=True)
         size = self._bytes + len(text.encode())
         if len(self.run_starts) >= MAX_RUN_STARTS or size > MAX_FOLLOW_UP_BYTES:

@@ -26,7 +26,7 @@ from runlane.registry.automation import firings
 from runlane.registry.automation.firings import DueFiring, FiringResult
 from runlane.registry.automation.schedules import LIVE_SCHEDULES, ScheduleRow, get_schedule
 from runlane.registry.lifecycle.limits import TOO_MANY_OPEN
-from runlane.registry.runs.start import KEY_TAKEN
+from runlane.registry.runs.reuse import KEY_TAKEN
 from runlane.work.states import is_held_sql
 from runlane_sdk._engine.cron import list_backfill_times
 

@@ -47,10 +47,11 @@ from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import service
 from runlane.registry.runs.cancel import cancel_open_steps
 from runlane.registry.runs.input_validation import accept_snapshot
-from runlane.registry.runs.reuse import AlreadyStarted
-from runlane.registry.runs.start import KEY_TAKEN, StartRun, insert_run, start_run, write_targets
+from runlane.registry.runs.reuse import KEY_TAKEN, AlreadyStarted
+from runlane.registry.runs.start import RunLinks, StartRun, insert_run, start_run, write_targets
 from runlane.work.chains import HOP_LIMIT, MAX_EVENT_HOPS
 from runlane.work.states import is_held_sql
+from runlane_sdk._engine.job_specs import derive_seed
 from runlane_sdk.effects import RunStart
 from runlane_sdk.event_filter import is_emitted
 from runlane_sdk.scope import Scope
@@ -72,6 +73,7 @@ class _Event:
     input: dict[str, object]
     key: str | None
     supplied_by: list[str]
+    event_id: UUID | None
 
     @property
     def is_own_input(self) -> bool:
@@ -105,7 +107,7 @@ ON CONFLICT (request_id) DO NOTHING
 """
 
 _DUE_EVENTS: Final = f"""
-SELECT id, event, hops, input, key, supplied_by FROM pending_triggers g
+SELECT id, event, hops, input, key, supplied_by, event_id FROM pending_triggers g
 WHERE workspace_id = $1 AND definition_id = $2 AND {_IS_DUE} ORDER BY id LIMIT {BATCH_SIZE}
 """
 
@@ -172,6 +174,7 @@ def _for_event(request: StartRun, event: _Event, scopes: Sequence[Scope]) -> Sta
         input=request.definition.select_event_fields(event.input) if event.is_own_input else event.input,
         supplied_by=event.supplied_by,
         scan=replace(request.scan, selection=selection),
+        links=RunLinks(key_seed=event.event_id and derive_seed(event.event_id, request.definition.name)),
     )
 
 
@@ -189,6 +192,11 @@ def _for_follow_up(request: StartRun, event: _Event) -> StartRun:
         ),
         supplied_by=event.supplied_by,
         scan=replace(request.scan, selection=selection, may_intrude=False),
+        links=RunLinks(
+            key_seed=derive_seed(request.workspace_id, request.definition.name, start.origin)
+            if start.origin
+            else None
+        ),
     )
 
 

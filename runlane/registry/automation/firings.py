@@ -42,9 +42,10 @@ from runlane.registry.lifecycle.run_links import lock_open_runs
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.policies.logins import add_login_sites
 from runlane.registry.runs.cancel import cancel_run
-from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.runs.start import RunLinks, StartRun, start_run
 from runlane.registry.scan_jobs.scope import ScanOptions, get_sole_project
 from runlane.scanning.tools.exclusions import infer_exclusion
+from runlane_sdk._engine.job_specs import derive_seed
 
 MAX_MISSED_PER_SWEEP: Final = 200
 """The most missed times that one sweep records per schedule.
@@ -405,6 +406,7 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
         supplied_by=schedule.supplied_by,
         key=template.get("key"),
         timeout_s=template.get("timeout_s"),
+        links=RunLinks(key_seed=derive_seed(schedule.id, firing.due_at.timestamp())),
         scheduled_at=firing.due_at.astimezone(ZoneInfo(schedule.timing.time_zone)),
     )
     return (await start_run(conn, start)).run_id

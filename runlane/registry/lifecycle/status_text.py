@@ -187,9 +187,9 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
     """Return the step that needs attention most, and the run's sentence, which has that step's."""
     step_id, text = _describe_own_steps(run)
     if (child := run.unsettled_child) and not child.is_owing:
-        text += f" Child workflow {child.id} needs a decision about an irreversible step (pivot)."
-    elif child and (debt := f"Child workflow {child.id} has a pending") not in text:
-        text += f" {debt} compensation."
+        text += f" Child workflow {child.id} needs a decision, because of its irreversible step (pivot)."
+    elif child:
+        text += f" Child workflow {child.id} has a pending compensation."
     if unread := {step.step_id: step.unread for step in run.steps if step.unread}:
         text += f" {describe_unread(unread)}"
     return step_id, text

@@ -26,23 +26,22 @@ from runlane.registry.jobs import child_jobs
 from runlane.registry.jobs.workflow_jobs import end_jobs
 from runlane.registry.lifecycle import run_links
 from runlane.registry.lifecycle.guards import LIVE_JOB
-from runlane.registry.lifecycle.states import RUNS, RunStatus
+from runlane.registry.lifecycle.states import RUNS
 from runlane.registry.runs import approvals
 from runlane.registry.runs.lookups import LockedRun, lock_run
-from runlane.registry.runs.reuse import has_other_input, lock_latest_with_key
+from runlane.registry.runs.reuse import find_compensation, has_other_input, lock_latest_with_key
 from runlane.registry.runs.start import KeyTaken
 from runlane_sdk._engine.child_keys import (
     ENDLESS_WAIT,
     Compensation,
     KeyedRun,
     KeyUse,
-    UndoAttempt,
+    Wait,
     decide_key_use,
     describe_endless_wait,
-    judge_compensation,
+    is_endless,
 )
-from runlane_sdk._engine.job_specs import derive_seed
-from runlane_sdk._engine.step_graph import Condition, StepStatus, WorkflowTool
+from runlane_sdk._engine.step_graph import WorkflowTool
 
 RETRY_S: Final = 1.0
 
@@ -71,62 +70,28 @@ UPDATE jobs SET awaited_run_id = NULL WHERE id = ANY (ARRAY(
 RETURNING run_id
 """
 
-# A run waits for its open children, for the runs that its jobs await, and for its turn.
-_WAITS_FOR: Final = f"""
-WITH RECURSIVE awaited (id) AS (
-  SELECT $1::uuid
+# For the run $1 and all that it waits for: the runs that must end first, and those whose place it could take.
+_WAITS: Final = f"""
+WITH RECURSIVE waits (id, other_id, places) AS (
+  SELECT NULL::uuid, $1::uuid, NULL::int
   UNION
-  SELECT later.id FROM awaited, LATERAL (
-    SELECT * FROM job_histories WHERE id = awaited.id AND closed_at IS NULL {AS_LOOKUP}) h, LATERAL (
-    SELECT id FROM job_histories WHERE parent_id = h.id AND closed_at IS NULL
+  SELECT h.id, later.id, later.places FROM waits, LATERAL (
+    SELECT * FROM job_histories WHERE id = waits.other_id AND closed_at IS NULL {AS_LOOKUP}) h, LATERAL (
+    SELECT id, NULL::int AS places FROM job_histories WHERE parent_id = h.id AND closed_at IS NULL
     UNION ALL
-    SELECT awaited_run_id FROM jobs WHERE run_id = h.id AND {_IS_WAITING}
+    SELECT awaited_run_id, NULL FROM jobs WHERE run_id = h.id AND {_IS_WAITING}
     UNION ALL
-    SELECT id FROM job_histories
+    SELECT id, (h.definition -> 'concurrency')::int FROM job_histories
     WHERE h.is_queued AND (workspace_id, concurrency_key) = (h.workspace_id, h.concurrency_key)
       AND closed_at IS NULL AND NOT is_queued) later
 )
-SELECT EXISTS (SELECT FROM awaited WHERE id = $2)
+SELECT id AS run_id, other_id, places FROM waits WHERE id IS NOT NULL
 """
 
 _CAN_WAIT_FOR_RUNS: Final = f"""
 SELECT EXISTS (SELECT FROM run_steps WHERE run_id = $1 AND tool_id = '{WorkflowTool.CHILD}')
 """
 _IS_QUEUED: Final = "SELECT is_queued FROM job_histories WHERE id = $1"
-
-_PARENT: Final = f"""
-SELECT p.id, p.status, p.jobs_pruned_at IS NOT NULL AS is_pruned, j.step_id, j.child_id,
-  {child_jobs.keeps_completed_sql("s")} AS keeps_completed
-FROM job_histories h JOIN job_histories p ON p.id = h.parent_id
-LEFT JOIN jobs j ON j.id = h.parent_job_id
-LEFT JOIN run_steps s ON (s.run_id, s.step_id) = (j.run_id, j.step_id)
-WHERE h.id = $1
-"""
-
-# The parent ($1) and its reruns, as far as their step ($2) still has the child ($3) as its own work.
-_UNDOS: Final = f"""
-WITH RECURSIVE line (id) AS (
-  SELECT $1::uuid UNION SELECT h.id FROM line JOIN job_histories h ON h.rerun_of = line.id
-)
-SELECT line.id AS run_id, u.status, u.opened_at IS NOT NULL AS has_started,
-  u.settlement IS NOT NULL AS is_settled, u.is_partial, u.is_forced
-FROM line JOIN run_steps s ON s.run_id = line.id AND s.step_id = $2
-LEFT JOIN LATERAL (
-  SELECT u.* FROM run_needs n JOIN run_steps u USING (run_id, step_id)
-  WHERE (n.run_id, n.needs) = (s.run_id, s.step_id) AND u.condition = '{Condition.UNDO}') u ON true
-WHERE EXISTS (
-  SELECT FROM jobs WHERE run_id = coalesce(s.copied_from, s.run_id) AND step_id = $2 AND child_id = $3
-    AND (copied_from IS NULL OR u.step_id IS NULL) {AS_LOOKUP})
-ORDER BY line.id
-"""
-
-_LAST_IN_CHAIN: Final = f"""
-SELECT coalesce((SELECT id FROM job_histories WHERE chain_id = h.chain_id AND {run_links.IS_LAST}
-                 ORDER BY id DESC LIMIT 1), h.id)
-FROM job_histories h WHERE h.id = $1
-"""
-
-_IS_REUSED: Final = "SELECT is_reused FROM job_histories WHERE id = $1"
 
 # Equal elements of one step share a child, and fail or stand together.
 _REUSE: Final = """
@@ -148,7 +113,6 @@ class LatestRun:
     run: KeyedRun
     compensating_id: UUID | None
     """The ancestor whose undo is running."""
-    key_seed: UUID
 
     @property
     def id(self) -> UUID:
@@ -183,7 +147,7 @@ async def load_latest(
     if run.successor_id and (successor := await lock_run(conn, run.workspace_id, run.successor_id)).key:
         raise KeyTaken(successor.id, key)  # It was rerun while this waited for the lock.
     failure = await child_jobs.load_outcome(conn, run.id)
-    compensation, compensating_id = await _find_compensation(conn, run)
+    compensation, compensating_id = await find_compensation(conn, run)
     if run.jobs_pruned_at and failure:  # Its jobs no longer show what it has done.
         compensation = Compensation.UNKNOWN
         failure = None
@@ -195,40 +159,7 @@ async def load_latest(
         compensation=compensation,
         lacks_result=needs_result and run.jobs_pruned_at is not None,
     )
-    return LatestRun(found, compensating_id, run.key_seed or run.id)
-
-
-def derive_once_seed(
-    workspace_id: UUID, definition: Definition, values: Mapping[str, object], latest: LatestRun | None
-) -> UUID | None:
-    """Return the seed of the idempotency keys of a child with `reuse`, or None for any other child.
-
-    It depends only on the key's earlier runs, because after a restore another parent may get the key first.
-    """
-    if not (definition.reuse and (key := definition.prepare_start(values)[1])):
-        return None
-    return derive_seed(latest.key_seed if latest else workspace_id, definition.name, key)
-
-
-async def _find_compensation(conn: Connection, run: LockedRun) -> tuple[Compensation, UUID | None]:
-    """Return what the nearest undo above a run has done to it, and the run that has that undo."""
-    is_reused = await conn.fetchval(_IS_REUSED, run.id)
-    is_completed = run.status is RunStatus.COMPLETED
-    run_id = run.id
-    while parent := await conn.fetchrow(_PARENT, run_id):
-        if parent["is_pruned"] and parent["status"] != RunStatus.COMPLETED:
-            return Compensation.UNKNOWN, None
-        if is_completed and parent["keeps_completed"]:
-            break
-        rows = await conn.fetch(_UNDOS, parent["id"], parent["step_id"], parent["child_id"])
-        undos = [query.to_row(row, UndoAttempt) for row in rows if row["status"]]
-        compensation = judge_compensation(undos, is_completed=is_completed, is_reused=is_reused)
-        if compensation is not Compensation.NONE:
-            return compensation, next((r["run_id"] for r in rows if r["status"] == StepStatus.RUNNING), None)
-        # The undo above the parent sees the parent's last rerun or iteration.
-        run_id = await conn.fetchval(_LAST_IN_CHAIN, rows[-1]["run_id"] if rows else parent["id"])
-        is_completed = not await child_jobs.load_outcome(conn, run_id)
-    return Compensation.NONE, None
+    return LatestRun(found, compensating_id)
 
 
 async def reuse_result(
@@ -278,7 +209,7 @@ async def _refuse_endless_wait(conn: Connection, parent: LockedRun, awaited_id: 
     can_close_cycle = await conn.fetchval(_CAN_WAIT_FOR_RUNS, awaited_id)
     if can_close_cycle and not await locks.try_lock(conn, f"run-waits/{parent.workspace_id}"):
         raise Contended
-    if await conn.fetchval(_WAITS_FOR, awaited_id, parent.id):
+    if is_endless(await query.fetch_all(conn, _WAITS, Wait, awaited_id), awaited_id, parent.id):
         raise Conflict(describe_endless_wait(awaited_id), code=ENDLESS_WAIT)
 
 

@@ -272,8 +272,7 @@ class _Starter:
         if latest and latest.decide() is KeyUse.REUSE:
             await child_keys.reuse_result(self._conn, self._parent, self._step.step_id, job["id"], latest.id)
             return None
-        once = child_keys.derive_once_seed(self._parent.workspace_id, found.definition, given.values, latest)
-        return await self._start_run(found, given, replace(links, key_seed=once or links.key_seed))
+        return await self._start_run(found, given, links)
 
     async def _has_same_input(self, earlier: Record, given: PassedInput, links: RunLinks) -> bool:
         """Return whether an earlier child had this input. Its version may have had other defaults."""

@@ -141,8 +141,11 @@ async def discard(conn: Connection, run: LockedRun, step_id: str) -> int:
     return await query.execute(conn, _DISCARD, run.id, run.chain_id, step_id)
 
 
-async def report_unread(conn: Connection, run: LockedRun) -> None:
-    """Raise an alert if the last run of a chain has ended without reading all values."""
+async def report_unread(conn: Connection, run: LockedRun, refusal: str | None = None) -> None:
+    """Raise an alert if the last run of a chain has ended without reading all values.
+
+    `refusal` says why no new chain could start for them.
+    """
     if not run.chain_id:
         return
     reasons = [
@@ -151,6 +154,8 @@ async def report_unread(conn: Connection, run: LockedRun) -> None:
     ]
     if counts := await count_unread(conn, run.workspace_id, run.id):
         reasons.append(describe_unread(counts))
+    if refusal:
+        reasons.append(f"No new run could start for them. {refusal}")
     if reasons:
         event = envelope(
             EVENT_CATALOG.workflow.run.held,

@@ -11,12 +11,11 @@ from dataclasses import dataclass, replace
 from typing import Final
 from uuid import UUID
 
-import structlog
 from pydantic import TypeAdapter
 from sqlalchemy import select
 
 from runlane.bridge.bus.audit import AuditContext, StepIdentity
-from runlane.core.errors import Conflict, Invalid
+from runlane.core.errors import Conflict, Invalid, Refused
 from runlane.db import locks, parking, query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_histories
@@ -25,11 +24,10 @@ from runlane.registry.runs import received_values, sent_values, start
 from runlane.registry.runs.choices import add_supplier
 from runlane.registry.runs.lookups import LockedRun, lock_run
 from runlane.registry.runs.reuse import lock_latest_with_key
-from runlane.registry.runs.start import KeyTaken, RunRequest, StartRun
+from runlane.registry.runs.start import KeyTaken, RunLinks, RunRequest, StartRun
 from runlane.work.model import keep_floats
+from runlane_sdk._engine.job_specs import derive_seed
 from runlane_sdk._engine.linked_runs import SIGNAL_NEEDS_KEY, describe_ended_key, describe_other_value
-
-log = structlog.get_logger(__name__)
 
 _REQUEST: Final = TypeAdapter(RunRequest)
 
@@ -42,7 +40,7 @@ _IS_OPEN: Final = (
 )
 
 _RESTARTING: Final = """
-SELECT id, start_request::text, sent_by FROM sent_values
+SELECT id, step_id, key, start_request::text, sent_by FROM sent_values
 WHERE chain_id = $1 AND run_id IS NULL AND start_request IS NOT NULL ORDER BY id
 """
 # Each value starts only one chain. Otherwise a workflow that never reads it would restart for ever.
@@ -142,19 +140,22 @@ async def _send(
     )
 
 
-async def restart_chain(conn: Connection, ended: LockedRun) -> None:
+async def restart_chain(conn: Connection, ended: LockedRun) -> str | None:
     """Start a new chain for the values that a completed one has not read, and that were sent with a start.
 
-    If that is refused, for example because the workflow has been removed, the values stay listed as unread.
+    If that is refused, for example because the workflow has been removed, return why. The values then stay
+    listed as unread.
     """
     if not (rows := await conn.fetch(_RESTARTING, ended.chain_id)):
-        return
+        return None
     try:
         async with conn.transaction():
             request = await start.resolve_request(conn, _REQUEST.validate_json(rows[0]["start_request"]))
             if not request.definition.repeat:  # A deployment has changed that.
-                return
-            run_id = (await start.start_run(conn, request)).run_id
+                return "The workflow no longer repeats."
+            origin = ended.key_seed or ended.chain_id or ended.id
+            links = RunLinks(key_seed=derive_seed(origin, rows[0]["step_id"], rows[0]["key"]))
+            run_id = (await start.start_run(conn, replace(request, links=links))).run_id
             await conn.execute(_MOVE, [row["id"] for row in rows], run_id)
             for sender in {row["sent_by"] for row in rows}:
                 await add_supplier(conn, run_id, sender)
@@ -165,4 +166,5 @@ async def restart_chain(conn: Connection, ended: LockedRun) -> None:
     except Exception as error:
         if not parking.is_permanent(error):
             raise
-        log.warning("chain_not_restarted", run_id=str(ended.id), error=parking.summarize_error(error))
+        return error.describe() if isinstance(error, Refused) else parking.summarize_error(error)
+    return None

@@ -3,6 +3,7 @@
 Source: `docs/concepts/workflows.md`, "Children with a key".
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -107,6 +108,32 @@ def decide_key_use(run: KeyedRun) -> KeyUse:
             f"{subject}, but its result has expired. Give this child a new key.", "run.pruned"
         )
     return KeyUse.REUSE
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """An open run waits for the end of another."""
+
+    run_id: UUID
+    other_id: UUID
+    places: int | None = None
+    """Set if it waits for its turn, so that it only needs fewer than this many of those others to remain."""
+
+
+def is_endless(waits: Sequence[Wait], awaited_id: UUID, parent_id: UUID) -> bool:
+    """Return whether a run cannot end before a parent does, given all that it waits for, directly or not."""
+    stuck = {parent_id}
+    while awaited_id not in stuck:
+        blocking = [wait for wait in waits if wait.other_id in stuck and wait.run_id not in stuck]
+        taken = Counter(wait.run_id for wait in blocking if wait.places)
+        if not (found := {wait.run_id for wait in blocking if taken[wait.run_id] >= (wait.places or 0)}):
+            return False
+        stuck |= found
+    return True
+
+
+def describe_running_undo(run_id: UUID, key: str) -> str:
+    return f"Run '{run_id}' has the key {key!r}, and its parent is compensating it. Start again after that."
 
 
 def describe_endless_wait(awaited_id: UUID) -> str:

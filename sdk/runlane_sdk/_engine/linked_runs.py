@@ -136,11 +136,11 @@ class ChildOutcome:
         """Return the reason and the error with which its job ends, or None if it is cancelled."""
         cause = f"Step {self.failed_step} failed: {self.error}" if self.failed_step else ""
         if self.is_unsettled:
-            state = "has a child of its own that needs manual action"
+            state = "ended with a child of its own that needed manual action"
             if self.is_past_pivot:
                 state = "stopped after an irreversible step (pivot)"
             elif self.owed_undos:
-                state = f"has a pending compensation: {', '.join(self.owed_undos)}"
+                state = f"ended with a pending compensation: {', '.join(self.owed_undos)}"
             return CHILD_UNSETTLED, f"Child workflow {self.run_id} {state}. {cause}".strip()
         if self.timeout:
             return CHILD_TIMED_OUT, self.timeout

@@ -57,6 +57,6 @@ def describe_unread(counts: Mapping[str, int]) -> str:
     """Say how many values of each step wait for a person, and what that person can do."""
     numbers = ", ".join(f"{count:,} for step {step_id}" for step_id, count in sorted(counts.items()))
     return (
-        f"The workflow ended with unread signals: {numbers}. Rerun it to read them, rerun it from their "
-        "compensation, or settle their step to discard them."
+        f"The workflow ended with unread signals: {numbers}. Rerun it to read them, or settle their step to "
+        "discard them. If that step has a compensation, you can also rerun from there."
     )

@@ -6,8 +6,10 @@ from runlane_sdk._engine.child_keys import (
     KeyedRun,
     KeyUse,
     UndoAttempt,
+    Wait,
     decide_key_use,
     describe_endless_wait,
+    is_endless,
     judge_compensation,
 )
 from runlane_sdk._engine.refusals import build_conflict
@@ -19,7 +21,7 @@ from runlane_sdk.testing._store import KeyTaken, RunStore
 
 def decide_reuse(store: RunStore, latest: InlineRun, *, has_same_input: bool) -> KeyUse:
     """Apply `decide_key_use` to the latest run with a child's key, but raise `KeyTaken` if it has to wait."""
-    compensation, compensating = _find_compensation(store, latest)
+    compensation, compensating = find_compensation(store, latest)
     failure = None if latest.status == "completed" else load_child_outcome(latest)
     use = decide_key_use(KeyedRun(latest.id, latest.key or "", has_same_input, failure, compensation))
     if use is KeyUse.WAIT and compensating:
@@ -27,7 +29,7 @@ def decide_reuse(store: RunStore, latest: InlineRun, *, has_same_input: bool) ->
     return use
 
 
-def _find_compensation(store: RunStore, run: InlineRun) -> tuple[Compensation, InlineRun | None]:
+def find_compensation(store: RunStore, run: InlineRun) -> tuple[Compensation, InlineRun | None]:
     """Return what the nearest undo above a run has done to it, and the run that has that undo."""
     child = run
     while parent := child.links.parent:
@@ -60,15 +62,11 @@ def _undoes(undo: InlineStep, step: InlineStep) -> bool:
 
 def refuse_endless_wait(store: RunStore, parent: InlineRun, awaited: InlineRun) -> None:
     """Raise `run.deadlock` if a run cannot end before the parent that would wait for it."""
-    found = [awaited]
-    for run in found:  # The list grows while it is read.
-        if not run.is_open:
-            continue
-        later = [each for each in store.open_runs if each.links.parent is run]
-        later += [
-            job.awaited for step in run.steps.values() for job in step.jobs if job.awaited and job.is_live
-        ]
-        later += [each for each in store.list_rivals(run) if not each.is_queued] if run.is_queued else []
-        found += [each for each in later if each not in found]
-    if parent in found:
+    waits = [Wait(run.links.parent.id, run.id) for run in store.open_runs if run.links.parent]
+    for run in store.open_runs:
+        jobs = (job for step in run.steps.values() for job in step.jobs if job.is_live)
+        waits += [Wait(run.id, job.awaited.id) for job in jobs if job.awaited]
+        holders = [each for each in store.list_rivals(run) if not each.is_queued] if run.is_queued else []
+        waits += [Wait(run.id, each.id, run.program.definition.concurrency) for each in holders]
+    if is_endless(waits, awaited.id, parent.id):
         raise build_conflict(describe_endless_wait(awaited.id), ENDLESS_WAIT)

@@ -156,6 +156,13 @@ def _start_job(store: RunStore, run: InlineRun, step: InlineStep, job: Job, earl
         return
     else:
         job.child = store.start_run(Program(definition, values), key, links, given.validation)
+        if job.child.is_queued:
+            try:
+                refuse_endless_wait(store, run, job.child)
+            except ApiError:
+                store.forget(job.child)
+                job.child = None
+                raise
     job.status = JobStatus.IN_PROGRESS
 
 

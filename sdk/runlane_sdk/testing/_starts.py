@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from runlane_sdk._engine.child_keys import Compensation
 from runlane_sdk._engine.cron import find_next_time, list_backfill_times, parse_cron, parse_time_zone
 from runlane_sdk._engine.definitions.children import (
     check_children,
@@ -25,6 +26,7 @@ from runlane_sdk._values.round_trip import store as as_stored
 from runlane_sdk._values.untyped import add_tags
 from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.testing._chains import InlineChain, SentValue
+from runlane_sdk.testing._child_keys import find_compensation
 from runlane_sdk.testing._runs import InlineRun, Program, RunLinks
 from runlane_sdk.testing._store import KeyTaken, RunStore
 from runlane_sdk.testing._waits import send_value
@@ -81,12 +83,24 @@ def _resolve(store: RunStore, body: Mapping[str, Any]) -> tuple[Definition, dict
     return definition, values, key
 
 
+def _is_compensated(store: RunStore, definition: Definition, key: str) -> bool:
+    """Return whether a parent has taken back the key's latest run, or raise `KeyTaken` while it does so."""
+    latest = store.find_by_key(definition.name, key)
+    if not (latest and latest.status == "completed"):
+        return False
+    compensation, compensating = find_compensation(store, latest)
+    if compensating:
+        raise KeyTaken(compensating, key)
+    return compensation is Compensation.DONE
+
+
 def start_run(store: RunStore, body: Mapping[str, Any], *, reuse: bool | None = None) -> InlineRun:
     """Answer `POST /v1/runs`."""
     definition, values, key = _resolve(store, body)
     if reuse is None:
         reuse = definition.reuse
-    if key and reuse and (same := store.find_reused(definition, values, key)):
+    may_reuse = key and reuse and not _is_compensated(store, definition, key)
+    if key and may_reuse and (same := store.find_reused(definition, values, key)):
         return same
     validation = InputValidation(
         by="caller" if body.get("is_input_validated") else None, snapshot=body.get("input_snapshot")

@@ -243,8 +243,9 @@ class ServerShop(Shop):
         return [ShopRun(**row) for row in await self.pool.fetch(_RUNS)]
 
     async def follow_up(self, name: str, **values: object) -> None:
+        start = {"origin": values.pop("origin", ""), "input": values}
         async with self.pool.acquire() as conn, conn.transaction():
-            await queue_runs(conn, self.flow.runs.caller.workspace_id, [(name, {"input": values})], Chain())
+            await queue_runs(conn, self.flow.runs.caller.workspace_id, [(name, start)], Chain())
 
     async def back_up(self) -> None:
         """Copy the tables of runs and work items."""

@@ -157,7 +157,7 @@ def test_no_tolerance_covers_a_child_that_owes_an_undo(queue: InlineQueue) -> No
     called = flow.child("called", kid, tolerance="100%")
     queue.fail(kid.steps["act"], TimeoutError(), after_effect=True)
 
-    with pytest.raises(RunFailed, match="has a pending compensation"):
+    with pytest.raises(RunFailed, match="ended with a pending compensation"):
         flow.start().result(called)
 
 

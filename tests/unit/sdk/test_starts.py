@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
-from runlane_sdk import ApiError, InvalidInput, PermanentError, RunFailed, Workflow, current_step
+from runlane_sdk import ApiError, InvalidInput, PermanentError, RunFailed, Workflow, current_step, task
 from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
 from tests.support.registry.seeds import list_seeds
 from tests.support.registry.shop_cases import ShopCase
@@ -103,6 +103,21 @@ def test_follow_up_starts_only_after_a_success(queue: InlineQueue, fails: bool) 
             deliver.find("7")
     else:
         assert deliver.find("7").result(counted) == 1
+
+
+def test_task_starts_a_run_for_each_of_its_follow_ups(queue: InlineQueue) -> None:
+    deliver = Workflow("deliver", Order)
+    deliver.step(count)
+
+    @task(name="hand_on")
+    def hand_on() -> None:
+        for _ in range(2):
+            deliver.follow_up(Order(order_id="7"))
+
+    hand_on.enqueue()
+    queue.run_follow_ups()
+
+    assert [each.kind for each in queue.attempts] == ["hand_on", "deliver.count", "deliver.count"]
 
 
 def test_follow_up_with_a_bad_input_fails_its_step(queue: InlineQueue) -> None:

@@ -252,6 +252,51 @@ async def test_person_decides_about_a_result_that_another_run_has_reused(shop: S
     assert len(await shop.find("charge")) == 1
 
 
+async def test_direct_start_does_not_reuse_a_refunded_child(shop: Shop) -> None:
+    async def start_payment() -> Any:
+        return await shop.request("runs", definition="payment", input={"order": "7", "shop": "a"})
+
+    await shop.order()
+    first = await shop.pay()
+    await shop.claim()
+    assert str((await start_payment())["run_id"]) == str(first.run_id)
+    await shop.do("pack", "fail")
+    await shop.claim()
+    assert (await start_payment())["code"] == "run.key_taken"
+    await shop.do("refund")
+    await shop.claim()
+
+    await start_payment()
+
+    assert (await shop.pay()).key != first.key
+
+
+async def test_child_is_refused_while_the_latest_run_with_its_key_owes_an_undo(shop: Shop) -> None:
+    await shop.start("payment", order="7", shop="a")
+    await shop.do("charge")
+    await shop.do("verify", "fail")
+    await shop.do("void", "fail")
+
+    assert (await shop.read_statuses(await shop.order()), await shop.claim()) == (["failed"], [])
+
+
+@pytest.mark.parametrize(("places", "status"), [(1, "failed"), (2, "running")])
+async def test_queued_child_is_refused_only_if_every_place_waits_for_its_parent(
+    shop: Shop, places: int, status: str
+) -> None:
+    await shop.save("locked", {"key": "lock", "jobs": {"work": echo()}})
+    await shop.save("limited", {"concurrency": places, "jobs": {"go": echo(), "a": call("locked", "go")}})
+    await shop.save("parent", {"key": "lock", "jobs": {"first": echo(), "b": call("limited", "first")}})
+    parent = await shop.start("parent")
+    blocked, *_ = [await shop.start("limited") for _ in range(places)]
+    await shop.do("go", run_id=blocked)
+    await shop.claim()
+
+    await shop.do("first")
+
+    assert await shop.read_statuses(parent) == [status]
+
+
 async def test_child_with_another_input_is_refused(shop: Shop) -> None:
     await shop.order(shop="a")
     await shop.pay()
@@ -313,6 +358,38 @@ async def test_child_with_reuse_keeps_its_key_if_another_parent_starts_it_after_
     await server.order()
 
     assert (await server.pay()).key == before.key
+
+
+@pytest.mark.parametrize("cause", ["signal", "follow-up", "schedule", "event"])
+async def test_run_that_the_server_starts_keeps_its_keys_after_a_restore(
+    server: ServerShop, cause: str
+) -> None:
+    path = await _create_schedule(server)
+    await server.save("report", {"on": "emitted:due", "jobs": {"add": echo()}})
+    if cause == "signal":
+        for value in "abc":
+            await server.click(value)
+    elif cause == "follow-up":
+        for number in range(3):
+            await server.follow_up("report", origin=f"step/{number}")
+    elif cause == "schedule":
+        await server.request(f"{path}/backfill", start="2026-02-01", end="2026-02-03")
+    else:
+        for _ in range(3):
+            await server.request("events", name="due")
+    await server.back_up()
+
+    async def finish() -> list[str]:
+        keys = []
+        while tasks := await server.claim():
+            keys.append(tasks[0].key)
+            await server.engine.finish(tasks[0].id, "complete", None)
+        return sorted(keys)
+
+    before = await finish()
+    await server.restore()
+
+    assert (await finish(), len(set(before))) == (before, 3)
 
 
 async def _start_cart(shop: Shop, *values: str) -> UUID:
@@ -408,6 +485,16 @@ async def test_signal_starts_a_loop_and_outlives_one_that_completes(shop: Shop) 
     assert (await shop.click("other", key="a"))["code"] == "step.received"
     assert (await shop.click("a", customer="ben"))["is_started"]
     assert len(await _list_ids(shop, "cart")) == 3
+
+
+async def test_alert_says_why_a_signal_could_not_start_a_new_loop(server: ServerShop) -> None:
+    first, _ = [await server.click(value) for value in "ab"]
+    await server.save("cart", CART, repeat=None)
+
+    await server.do("add")
+
+    assert (await server.get(first["run_id"]))["unread_values"] == {"click": 1}
+    assert "no longer repeats" in (await _list_alerts(server))[0]
 
 
 async def test_signal_does_not_start_a_key_with_reuse_again(shop: Shop) -> None:

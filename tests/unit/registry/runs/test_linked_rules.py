@@ -114,10 +114,10 @@ def test_job_ends_with_its_childs_reason(
     ("outcome", "state", "may_have_effect"),
     [
         (replace(CANCELLED, is_past_pivot=True), "stopped after an irreversible step (pivot).", True),
-        (replace(CANCELLED, owed_undos=["a", "b"]), "has a pending compensation: a, b.", False),
+        (replace(CANCELLED, owed_undos=["a", "b"]), "ended with a pending compensation: a, b.", False),
         (
             replace(FAILED, reason="child_unsettled", iteration=2),
-            "has a child of its own that needs manual action. Step pay failed: No.",
+            "ended with a child of its own that needed manual action. Step pay failed: No.",
             True,
         ),
     ],
