@@ -175,7 +175,7 @@ async def _start_children(
             if not parking.is_permanent(error):
                 raise
             problem = error.describe() if isinstance(error, Refused) else parking.summarize_error(error)
-            text = linked_runs.describe_refusal(problem)
+            text = linked_runs.describe_refusal(problem, getattr(error, "code", None), step.step_id)
             await _fail_job(
                 conn, job["id"], linked_runs.CHILD_NOT_STARTED, text, earlier.get(job["identity"])
             )

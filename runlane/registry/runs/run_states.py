@@ -63,7 +63,7 @@ _CHAIN: Final = f"""jsonb_build_object(
   'unread_steps', ARRAY(SELECT DISTINCT step_id FROM sent_values WHERE {_IS_UNREAD}),
   'stranded_steps', ARRAY(
     SELECT DISTINCT step_id FROM sent_values WHERE {_IS_UNREAD} AND start_request IS NULL),
-  'forced_undos', ARRAY(SELECT step_id FROM run_steps WHERE run_id = h.id AND is_forced))"""
+  'forced_undos', ARRAY(SELECT step_id FROM run_steps WHERE run_id = h.id AND is_forced AND NOT is_pivot))"""
 
 _RUN: Final = f"""
 SELECT h.id AS run_id, h.workspace_id, h.kind, h.status AS run_status, h.parent_id, h.chain_id,

@@ -154,8 +154,9 @@ class ChildOutcome:
         )
 
 
-def describe_refusal(problem: str) -> str:
-    return f"The child workflow could not start. {problem}"
+def describe_refusal(problem: str, code: str | None, step_id: str) -> str:
+    hint = f" When you rerun the parent, name its step instead: `--pivot {step_id}`."
+    return f"The child workflow could not start. {problem}{hint if code == 'run.past_pivot' else ''}"
 
 
 def describe_call_off(step: Step) -> str:

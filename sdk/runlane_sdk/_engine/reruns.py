@@ -138,13 +138,19 @@ def decide_rerun(run: EndedRun, request: RerunRequest) -> Rerun:
         run = replace(
             run, steps=[replace(s, is_partial=True) if s.step_id == plan.forced else s for s in run.steps]
         )
+    inherited = [_inherit(step, run.executions.get(step.step_id), plan, undone) for step in run.steps]
     return Rerun(
         plan,
-        [_inherit(step, run.executions.get(step.step_id), plan, undone) for step in run.steps],
+        _force_named(inherited, request),
         keeps_validation=request.failed or any(step.step_id not in plan.repeated for step in run.steps),
         owed_undos=find_loose_ends(steps).owed_undos if plan.only_undoes else [],
         leaves_chain=bool(run.latest_id or run.successor_id),
     )
+
+
+def _force_named(steps: Sequence[InheritedStep], request: RerunRequest) -> list[InheritedStep]:
+    """Mark the pivots that a person has named. If one is a child step, its children may repeat theirs."""
+    return [replace(step, is_forced=True) if step.step_id in request.pivots else step for step in steps]
 
 
 def decide_handover(run: EndedRun, definition: Definition, past: PastWork, request: RerunRequest) -> Rerun:
@@ -157,7 +163,9 @@ def decide_handover(run: EndedRun, definition: Definition, past: PastWork, reque
     plan, steps = plan_handover(run.steps, definition, past, request.from_step, request.pivots)
     undone = list_undone(run.steps)
     inherited = [_inherit(step, run.executions.get(step.step_id), plan, undone) for step in steps]
-    return Rerun(plan, inherited, keeps_validation=True, owed_undos=[], leaves_chain=False)
+    return Rerun(
+        plan, _force_named(inherited, request), keeps_validation=True, owed_undos=[], leaves_chain=False
+    )
 
 
 def _check_links(run: EndedRun, request: RerunRequest) -> None:

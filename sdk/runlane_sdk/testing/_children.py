@@ -76,9 +76,8 @@ def start_children(store: RunStore, run: InlineRun, step: InlineStep) -> None:
             try:
                 _start_or_wait(store, run, step, job, earlier)
             except (ApiError, InvalidInput) as error:
-                _fail_job(
-                    job, Outcome(CHILD_NOT_STARTED, describe_refusal(str(error)), exception=error), earlier
-                )
+                text = describe_refusal(str(error), error.code, step.id)
+                _fail_job(job, Outcome(CHILD_NOT_STARTED, text, exception=error), earlier)
 
 
 def _is_waiting(store: RunStore, job: Job) -> bool:
@@ -143,7 +142,8 @@ def _start_job(store: RunStore, run: InlineRun, step: InlineStep, job: Job, earl
         raise KeyTaken(latest, key)
     if own and latest in (None, own.last):
         moved = replace(own.last.links, parent=run, expires_at=links.expires_at)
-        request = RerunRequest(failed=True, is_confirmed=True, is_by_parent=True)
+        pivots = [each.id for each in own.last.steps.values() if each.is_pivot and step.is_forced]
+        request = RerunRequest(failed=True, pivots=pivots, is_confirmed=True, is_by_parent=True)
         job.child = rerun_run(store, own.last, request, moved)
     elif latest and decide_reuse(store, latest, has_same_input=has_same_input(latest)) is KeyUse.REUSE:
         # Equal elements of one step share a child, and fail or stand together.

@@ -164,7 +164,7 @@ def _load_chain(run: InlineRun, now: datetime) -> ChainState | None:
         max_burst=repeat.burst,
         unread_steps=[each.step_id for each in unread],
         stranded_steps=[each.step_id for each in unread if not each.start_request],
-        forced_undos=[step.id for step in run.steps.values() if step.is_forced],
+        forced_undos=[step.id for step in run.steps.values() if step.is_forced and not step.is_pivot],
     )
 
 

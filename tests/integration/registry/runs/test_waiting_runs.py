@@ -115,6 +115,29 @@ async def test_parent_is_no_longer_past_a_pivot_that_had_no_effect(shop: Shop) -
     assert (await shop.get(rerun))["owed_undos"] == []
 
 
+async def test_child_that_was_compensated_past_its_pivot_runs_again_only_if_its_step_is_named(
+    shop: Shop,
+) -> None:
+    ship = echo("charge") | {"pivot": True}
+    jobs = {"charge": echo(), "refund": undo("charge"), "ship": ship, "mail": echo("ship")}
+    await shop.save("parcel", {"jobs": jobs})
+    await shop.save("box", {"jobs": {"inner": call("parcel")}})
+    await shop.save("sale", {"jobs": {"sent": call("box")}})
+    sale = await shop.start("sale")
+    for step_id in ("charge", "ship"):
+        await shop.do(step_id)
+    await shop.rerun((await shop.do("mail", "fail")).run_id, from_step="refund")
+    await shop.do("refund")
+
+    refused = await shop.rerun(sale, failed=True)
+    assert await shop.read_statuses(refused) == ["failed"]
+    named = await shop.rerun(refused, failed=True, pivots=["sent"])
+    for step_id in ("charge", "ship", "mail"):
+        await shop.do(step_id)
+
+    assert await shop.read_statuses(named) == ["completed"]
+
+
 async def test_recorded_result_can_be_corrected_until_a_rerun_has_it(shop: Shop) -> None:
     notify = echo("ship") | {"arguments": {"value": "ship"}}
     await shop.save("parcel", {"jobs": {"ship": echo() | {"pivot": True}, "notify": notify}})
