@@ -57,7 +57,8 @@ def charge_once(line: str, order: str) -> str:
     return _charge(line, order)
 
 
-@task(name="chaos.charge_quickly", max_attempts=20, backoff=_BACKOFF, timeout=timedelta(seconds=3))
+# With `retry_on`, its timeout is final.
+@task(name="chaos.charge_quickly", max_attempts=20, retry_on=Exception, backoff=_BACKOFF, timeout="3s")
 async def charge_quickly(line: str, order: str) -> str:
     return await asyncio.to_thread(_charge, line, order)
 
