@@ -11,7 +11,7 @@ triggers and adds the missing ones.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 from enum import StrEnum
 from typing import Any, Final
 from uuid import UUID
@@ -159,3 +159,8 @@ def decide_firing(overlap: Overlap, *, is_paused: bool, open_runs: int, waiting:
     if waiting:
         return FiringDecision(FiringOutcome.SKIPPED, "a run is open and another firing is already buffered")
     return FiringDecision(FiringOutcome.BUFFERED, "a run of the schedule is open")
+
+
+def localize(scheduled_at: datetime | None, utc_offset: timedelta | None) -> datetime | None:
+    """Return a run's stored time as its steps see it. A run that 0.3.0 has started keeps seeing UTC."""
+    return scheduled_at and scheduled_at.astimezone(timezone(utc_offset or timedelta(0)))

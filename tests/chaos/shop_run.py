@@ -229,11 +229,11 @@ async def _lose_progress(shop: _Shop, installation: Installation, dump: Path) ->
     url = str(stack.database_admin).removesuffix("postgres") + "runlane"
 
     async def run_tool(name: str, *arguments: object) -> None:
-        command = [postgres_bin(os.environ) / name, "--dbname", url, *map(str, arguments)]
-        await asyncio.to_thread(subprocess.run, command, check=True)
+        command = [str(postgres_bin(os.environ) / name), "--dbname", url, *map(str, arguments)]
+        await asyncio.to_thread(subprocess.check_call, command)
 
     await shop.start("restored", "restored")
-    await until(lambda: installation.pool.fetch(_ASKING), LIMIT_S, _POLL_S)
+    await until(lambda: installation.pool.fetchval(_ASKING), LIMIT_S, _POLL_S)
     await run_tool("pg_dump", "--format=custom", "--file", dump)
     await shop.finish()
     await asyncio.gather(*map(stack.stop_process, ("scan", "work")))

@@ -268,7 +268,7 @@ class _Arguments:
 
     def _has_changed(self, step_id: str) -> bool:
         """Return whether a step has other types here than in the run."""
-        step = self._workflow and self._workflow.steps.get(step_id)
+        step = self._workflow.steps.get(step_id) if self._workflow else None
         return step is not None and step.document.get("signature") != self._steps[step_id].get("signature")
 
     def _read_config(self) -> None:

@@ -13,6 +13,6 @@ async def retried(**_arguments: str) -> None:
     await asyncio.Event().wait()
 
 
-@task(timeout=TIMEOUT, max_attempts=2)
+@task(timeout=TIMEOUT)
 async def by_default(**_arguments: str) -> None:
     await asyncio.Event().wait()
