@@ -84,6 +84,7 @@ BODIES: Mapping[str, dict[str, object]] = {
     "/v1/networks/{network_id}": {"name": "mine"},
     "/v1/projects/{project_id}": {"name": "mine"},
     "/v1/schedules/{schedule_id}": {"name": "mine"},
+    "/v1/schedules/{schedule_id}/backfill": {"start": "2026-01-01", "end": "2026-01-01"},
     "/v1/findings/triage": {"status": "accepted", "reason": "mine"},
     "/v1/runs": {"definition": DEFINITION},
     "/v1/runs/{run_id}/steps/{step_id}/send": {"value": 1},

@@ -141,16 +141,17 @@ def decide_rerun(run: EndedRun, request: RerunRequest) -> Rerun:
     inherited = [_inherit(step, run.executions.get(step.step_id), plan, undone) for step in run.steps]
     return Rerun(
         plan,
-        _force_named(inherited, request),
+        _force_named(inherited, run, request),
         keeps_validation=request.failed or any(step.step_id not in plan.repeated for step in run.steps),
         owed_undos=find_loose_ends(steps).owed_undos if plan.only_undoes else [],
         leaves_chain=bool(run.latest_id or run.successor_id),
     )
 
 
-def _force_named(steps: Sequence[InheritedStep], request: RerunRequest) -> list[InheritedStep]:
-    """Mark the pivots that a person has named. If one is a child step, its children may repeat theirs."""
-    return [replace(step, is_forced=True) if step.step_id in request.pivots else step for step in steps]
+def _force_named(steps: Sequence[InheritedStep], run: EndedRun, request: RerunRequest) -> list[InheritedStep]:
+    """Mark the child steps that a person has named as pivots, so that their children may repeat theirs."""
+    named = {step.step_id for step in run.steps if step.is_child and step.step_id in request.pivots}
+    return [replace(step, is_forced=True) if step.step_id in named else step for step in steps]
 
 
 def decide_handover(run: EndedRun, definition: Definition, past: PastWork, request: RerunRequest) -> Rerun:
@@ -164,7 +165,7 @@ def decide_handover(run: EndedRun, definition: Definition, past: PastWork, reque
     undone = list_undone(run.steps)
     inherited = [_inherit(step, run.executions.get(step.step_id), plan, undone) for step in steps]
     return Rerun(
-        plan, _force_named(inherited, request), keeps_validation=True, owed_undos=[], leaves_chain=False
+        plan, _force_named(inherited, run, request), keeps_validation=True, owed_undos=[], leaves_chain=False
     )
 
 
