@@ -4,7 +4,7 @@ from typing import Final
 
 from api.health.model import CHECK_TIMEOUT_S, CheckLevel, CheckResult
 from runlane.core.errors import Invalid
-from runlane.db.connection import open_connection
+from runlane.db.connection import open_connection, register_codecs
 from runlane.registry.definitions.service import list_unplanned_children, read_definition
 from runlane.registry.definitions.warnings import describe_unguarded_joins
 from runlane.settings import Settings
@@ -23,6 +23,7 @@ async def check_definitions(settings: Settings) -> list[CheckResult]:
     """Warn of joins that run without a branch's approval, and of sagas that are called without a plan."""
     results = []
     async with open_connection(settings.database_system_url, "runlane-doctor", CHECK_TIMEOUT_S) as conn:
+        await register_codecs(conn)
         for workspace_id, workspace, kind, name, body in await conn.fetch(_CANDIDATES):
             try:
                 definition = await read_definition(conn, workspace_id, body)

@@ -11,9 +11,11 @@ from uuid import UUID
 import pytest
 import pytest_asyncio
 
+from runlane.local.doctor.definitions import check_definitions
 from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance import invariants
 from runlane.registry.runs import task_functions
+from runlane.settings import Settings
 from runlane.work.chains import MAX_EVENT_HOPS
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext
@@ -185,7 +187,9 @@ async def test_caller_of_a_saga_needs_a_plan(
     assert all(choice in response.text for choice in ("undo", "pivot", "keep_completed")) or not is_refused
 
 
-async def test_saved_caller_still_starts_when_its_child_becomes_a_saga(server: ServerShop) -> None:
+async def test_saved_caller_still_starts_when_its_child_becomes_a_saga(
+    server: ServerShop, settings: Settings
+) -> None:
     trip = {"jobs": {"booked": call("hotel"), "later": echo("booked")}}
     await server.save("hotel", {"jobs": {"book": echo()}})
     await server.save("trip", trip)
@@ -196,6 +200,7 @@ async def test_saved_caller_still_starts_when_its_child_becomes_a_saga(server: S
     )
 
     assert "keep_completed" in saved.json()["warnings"][0]
+    assert "keep_completed" in str(await check_definitions(settings))
     assert await server.read_statuses(await server.start("trip")) == ["running"]
 
 
