@@ -4,6 +4,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from tempfile import NamedTemporaryFile, SpooledTemporaryFile
 from typing import IO, Final
@@ -18,12 +19,18 @@ from api.cookies import is_https, load_session
 from api.resources import Resources
 from runlane.core import names
 from runlane.core.errors import Refused, TooLarge
+from runlane.core.offload import run_in_thread
 from runlane.inventory.sources.model import MAX_FILE_BYTES
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES
-from runlane_sdk._values.json_limits import MAX_REQUEST_BYTES
+from runlane_sdk._values.json_limits import (
+    MAX_REQUEST_BYTES,
+    MAX_RUN_REQUEST_BYTES,
+    MAX_VALUE_PARTS,
+    describe_too_many_parts,
+)
 
 MAX_BODY_BYTES: Final = MAX_REQUEST_BYTES
-"""The size limit of a request body, except on the routes for uploads."""
+"""The size limit of a request body, except on the routes for uploads, inputs and signals."""
 
 API_HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 LARGE_BODY_BYTES: Final = 64 * 1024
@@ -43,6 +50,9 @@ _CONSOLE_UPLOAD_LIMITS: Final = {
     f"{names.CONSOLE_PATH}/advisories/publications/upload": MAX_DOCUMENT_BYTES,
     f"{names.CONSOLE_PATH}/sources/upload": MAX_FILE_BYTES,
 }
+_RUN_VALUE_PATHS: Final = re.compile(r"/v1/runs(/signal-with-start|/[^/]+/steps/[^/]+/(send|settle))?")
+_JSON_STRING: Final = re.compile(rb'"(?>[^"\\]++|\\.)*+"?', re.DOTALL)
+_MAX_BODY_PARTS: Final = 2 * MAX_VALUE_PARTS
 _REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._-]{8,64}\Z")
 
 log = structlog.get_logger(__name__)
@@ -127,7 +137,8 @@ class RequestLimitMiddleware:
         session = await load_session(Request(scope)) if is_console_upload(scope) else None
         caller, upload_limits = (session, _CONSOLE_UPLOAD_LIMITS) if session else (caller, _UPLOAD_LIMITS)
         workspace_id = caller.workspace_id if caller else None
-        limit_bytes = upload_limits.get(path, MAX_BODY_BYTES)
+        has_run_values = bool(caller and _RUN_VALUE_PATHS.fullmatch(path))
+        limit_bytes = MAX_RUN_REQUEST_BYTES if has_run_values else upload_limits.get(path, MAX_BODY_BYTES)
         length = Headers(scope=scope).get("content-length", "")
         if length.isascii() and length.isdigit():
             _check_size(int(length[:20]), limit_bytes)
@@ -149,6 +160,8 @@ class RequestLimitMiddleware:
             buffer.seek(0)
             body = buffer.read(size_bytes)
             buffer.close()
+            if has_run_values and size_bytes > MAX_BODY_BYTES:
+                await run_in_thread(workspace_id, partial(_check_parts, body))
             await self._run_while_connected(scope, body, receive, send)
 
     async def _run_while_connected(self, scope: Scope, body: bytes, receive: Receive, send: Send) -> None:
@@ -181,7 +194,25 @@ class RequestLimitMiddleware:
 
 def _check_size(size_bytes: int, limit_bytes: int) -> None:
     if size_bytes > limit_bytes:
-        raise TooLarge(f"The request body exceeds {limit_bytes} bytes. Send a smaller request.")
+        remedy = "Send a smaller request."
+        if limit_bytes == MAX_RUN_REQUEST_BYTES:
+            remedy = (
+                "An input or a signal can have 8 MiB. Keep larger data in your own storage, and pass its ID."
+            )
+        raise TooLarge(f"The request body exceeds {limit_bytes} bytes. {remedy}")
+
+
+def _check_parts(body: bytes) -> None:
+    """Refuse JSON with too many values before it is parsed, when each would take up to 100 bytes."""
+
+    def count(text: bytes) -> int:
+        return sum(map(text.count, (b",", b"[", b"{")))
+
+    if count(body) <= _MAX_BODY_PARTS:
+        return
+    outside, strings = _JSON_STRING.subn(b"", body, _MAX_BODY_PARTS)
+    if strings == _MAX_BODY_PARTS or count(outside) > _MAX_BODY_PARTS:
+        raise TooLarge(describe_too_many_parts("request"))
 
 
 async def _read_body(receive: Receive, sink: IO[bytes], limit_bytes: int) -> bool:

@@ -14,10 +14,12 @@ from pydantic import (
     StringConstraints,
     model_validator,
 )
+from pydantic_core import to_json
 
 from runlane.inventory.scopes import name_scope
 from runlane_sdk._engine.definitions.inputs import check_input_size
 from runlane_sdk._values.json_limits import check_complexity, find_unstorable
+from runlane_sdk._values.large_values import MAX_INLINE_INPUT_BYTES
 from runlane_sdk.event_filter import MAX_TYPES, EventFilter, MinSeverity, TypePattern
 from runlane_sdk.scope import Entries, Scope
 
@@ -51,13 +53,13 @@ class RequestModel(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    opaque_key: ClassVar[str | None] = None
-    """The field, at any depth, that holds free-form JSON."""
+    opaque_keys: ClassVar[tuple[str, ...]] = ()
+    """The fields, at any depth, that hold free-form JSON."""
 
     @model_validator(mode="before")
     @classmethod
     def _check_complexity(cls, data: object) -> object:
-        check_complexity(data, cls.opaque_key)
+        check_complexity(data, cls.opaque_keys)
         return data
 
 
@@ -149,10 +151,22 @@ DefinitionRef = Annotated[
 ]
 RunInput = Annotated[
     dict[str, object],
-    AfterValidator(_validate_storable),
     AfterValidator(check_input_size),
+    AfterValidator(_validate_storable),
     Field(description="Values for the run's tasks, which they read from `current_step().input`."),
 ]
+
+
+def _validate_schedule_input(values: dict[str, object]) -> dict[str, object]:
+    if (size := len(to_json(values))) > MAX_INLINE_INPUT_BYTES:
+        raise ValueError(
+            f"A schedule's input has {size:,} bytes, and the limit is {MAX_INLINE_INPUT_BYTES:,}. Let the "
+            "first step load the data."
+        )
+    return values
+
+
+ScheduleInput = Annotated[RunInput, AfterValidator(_validate_schedule_input)]
 TagName = Annotated[Printable, StringConstraints(max_length=64)]
 StepOptions = Annotated[
     dict[str, dict[str, object]],

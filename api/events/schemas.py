@@ -37,7 +37,7 @@ Subject = Annotated[str, Field(max_length=256, pattern=r"^[\x21-\x7e]+$")]
 class NewEvent(RequestModel):
     """An application's own event."""
 
-    opaque_key = "data"
+    opaque_keys = ("data",)
 
     name: str = Field(
         pattern=EVENT_NAME, description="Subscribers select it as `emitted:NAME`.", examples=["invoice.paid"]

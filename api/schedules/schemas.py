@@ -15,7 +15,7 @@ from api.schemas import (
     ReasonRequest,
     RequestModel,
     ResponseModel,
-    RunInput,
+    ScheduleInput,
     ScopeField,
     ScopeParams,
     StepOptions,
@@ -75,7 +75,7 @@ class NewSchedule(RunOptions):
     name: ScheduleName
     changed: ByChange = True
     scope: ScopeField
-    input: RunInput = Field(default_factory=dict)
+    input: ScheduleInput = Field(default_factory=dict)
     cron: Cron | None = None
     every_s: EverySeconds | None = None
     time_zone: ZoneName = "UTC"
@@ -104,7 +104,7 @@ class ScheduleUpdate(RequestModel):
     definition: DefinitionRef | None = None
     scope: Scope | None = None
     config: StepOptions | None = None
-    input: RunInput | None = None
+    input: ScheduleInput | None = None
     key: RunKey | None = Field(default=None, description="Send null to remove the key.")
     timeout_s: RunTimeout | None = Field(default=None, description="Send null to remove the timeout.")
     priority: Priority | None = None

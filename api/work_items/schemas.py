@@ -98,7 +98,7 @@ class ReleaseWorkItemsRequest(ReasonRequest):
 class NewWorkItem(RequestModel):
     """A work item to enqueue."""
 
-    opaque_key = "payload"
+    opaque_keys = ("payload",)
 
     kind: KindName
     function: Printable = Field(
@@ -146,7 +146,7 @@ class NewWorkItem(RequestModel):
 class NewWorkItems(ReasonRequest):
     """Work items to enqueue atomically."""
 
-    opaque_key = "payload"
+    opaque_keys = ("payload",)
 
     items: list[NewWorkItem] = Field(min_length=1, max_length=MAX_ITEMS_PER_REQUEST)
 

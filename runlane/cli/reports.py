@@ -1,6 +1,5 @@
 """Saves scan reports to files, and prints reports and run summaries in the terminal."""
 
-import json
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
@@ -11,6 +10,7 @@ from typing import Final, cast
 from runlane.cli.client import ApiClient, Json, Query, get_field
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import Column, escape_controls, print_rows
+from runlane.cli.step_output import format_value
 from runlane.reports.formats import ReportFormat
 
 MAX_RESULTS: Final = 20
@@ -102,7 +102,7 @@ def describe_results(client: ApiClient, run: Json) -> Iterator[str]:
                 label = name if subject is None else f"{name} for {subject!s:.80}"
                 results.append((label, client.get(f"/v1/jobs/{each['id']}")["result"]))
         for label, result in (each for each in results if each[1] is not None):
-            yield escape_controls(f"Result of {label}: {json.dumps(result, ensure_ascii=False)}")
+            yield escape_controls(f"Result of {label}: {format_value(run['id'], result)}")
         if completed > len(results) - 1:
             yield f"{name} has {completed} results. See `runlane job list --run {run['id']} --step {name}`."
 

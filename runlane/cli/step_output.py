@@ -17,6 +17,7 @@ from runlane.cli.output import (
     print_rows,
 )
 from runlane.core.escape_codes import strip_escape_codes
+from runlane_sdk._values.large_values import format_size, replace_references
 
 POLL_S: Final = 1.0
 _LATE_WRITES: Final = timedelta(seconds=15)
@@ -35,7 +36,16 @@ _ATTEMPT_COLUMNS: Final = (
 )  # fmt: skip
 
 
-def print_step(step: Json, detail: Json) -> None:
+def format_value(run_id: object, stored: object) -> str:
+    """Return a run's value as JSON, with the command that downloads each large part in place of that part."""
+
+    def describe(digest: str, size: int) -> str:
+        return f"({format_size(size)}: runlane api GET runs/{run_id}/values/{digest})"
+
+    return json.dumps(replace_references(stored, describe), ensure_ascii=False)
+
+
+def print_step(run_id: object, step: Json, detail: Json) -> None:
     """Print a step of `GET /v1/runs/{run_id}` with the response of its own route."""
     job = get_field(detail, "selected", Json) if detail["selected"] else {}
     call = get_field(job, "call", Json) if job.get("call") else {}
@@ -44,8 +54,8 @@ def print_step(step: Json, detail: Json) -> None:
         "RUNS": step["task"] or step["tool_id"],
         "PROGRESS": step["status_text"],
         "ELEMENT": job.get("subject"),
-        "ARGUMENTS": _as_json(call.get("arguments")),
-        "RESULT": _as_json(job.get("result")),
+        "ARGUMENTS": _as_json(run_id, call.get("arguments")),
+        "RESULT": _as_json(run_id, job.get("result")),
         "ERROR": job.get("error"),
     }
     print_fields([(name, value) for name, value in fields.items() if value])
@@ -58,8 +68,8 @@ def print_step(step: Json, detail: Json) -> None:
         note(f"Showing {len(jobs)} of {detail['matched']}. See one with `runlane run step show --element`.")
 
 
-def _as_json(value: object) -> str | None:
-    return None if value is None else json.dumps(value, ensure_ascii=False)
+def _as_json(run_id: object, value: object) -> str | None:
+    return None if value is None else format_value(run_id, value)
 
 
 def print_logs(client: ApiClient, run_id: str, query: Query, *, follow: bool, as_json: bool) -> None:

@@ -16,6 +16,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.lifecycle.states import RunStatus, StepStatus
+from runlane.work import large_values
 from runlane_sdk._engine.run_keys import digest_input
 
 # A rerun reads the steps of its originals.
@@ -51,7 +52,9 @@ RETURNING kind
 
 _DELETE_STEPS: Final = "DELETE FROM run_steps WHERE run_id = $1 RETURNING step_id, status"
 
-_KEYED_INPUT: Final = "SELECT definition, input FROM job_histories WHERE id = $1 AND key IS NOT NULL"
+_KEYED_INPUT: Final = (
+    "SELECT workspace_id, definition, input FROM job_histories WHERE id = $1 AND key IS NOT NULL"
+)
 
 # A start with the same key compares the definition's name and the input's digest.
 _DROP_DETAILS: Final = f"""
@@ -78,6 +81,7 @@ async def thin_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
             await _drop_details(conn, run_id)
         if kind is not None:
             thinned.append(run_id)
+    await large_values.release(conn, thinned)
     return thinned
 
 
@@ -85,6 +89,8 @@ async def _drop_details(conn: Connection, run_id: UUID) -> None:
     steps = await conn.fetch(_DELETE_STEPS, run_id)
     failed = sorted(step_id for step_id, status in steps if status == StepStatus.FAILED)
     failure = f"Failed steps: {', '.join(failed)}." if failed else None
-    keyed = await conn.fetchrow(_KEYED_INPUT, run_id)
-    digest = digest_input(keyed["definition"], keyed["input"]) if keyed else None
+    digest = None
+    if keyed := await conn.fetchrow(_KEYED_INPUT, run_id):
+        values = await large_values.load(conn, keyed["workspace_id"], keyed["input"])
+        digest = digest_input(keyed["definition"], values)
     await conn.execute(_DROP_DETAILS, run_id, failure, digest)

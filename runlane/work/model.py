@@ -17,6 +17,7 @@ from runlane.db.connection import encode_json
 from runlane.work.kinds import AnyKind
 from runlane.work.registry import encode_canonical, validate_payload
 from runlane.work.states import WorkStatus
+from runlane_sdk._values.untyped import identify_argument
 from runlane_sdk.effects import MAX_AMOUNT, MAX_FOLLOW_UPS, MAX_USAGE_COUNTERS, ReleaseKey
 from runlane_sdk.kinds import DEFAULTS_KEY, ClaimLane, Payload, WorkKind, split_defaults
 
@@ -156,6 +157,7 @@ class AttemptSuccess:
     usage: Mapping[str, float] = field(default_factory=dict)
     follow_ups: tuple[NewItem, ...] = ()
     result: object = None  # The handler's return value, as storable JSON values.
+    large_values: Mapping[str, str] = field(default_factory=dict)  # Of a step: what `result` refers to.
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,10 +293,7 @@ def get_limit_key(kind: AnyKind, payload: str) -> str | None:
         return None
     field_name, *path = kind.per.split(".")
     default = kind.payload_schema.get("properties", {}).get(field_name, {}).get("default")
-    value = json.loads(payload).get(field_name, default)
-    for name in path:
-        value = value.get(name) if isinstance(value, dict) else None
-    return encode_json(value)
+    return encode_json(identify_argument(json.loads(payload).get(field_name, default), path))
 
 
 def keep_floats(text: str) -> str:

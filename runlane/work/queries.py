@@ -45,13 +45,14 @@ from runlane.work.states import (
     running_sql,
 )
 from runlane.work.worker_scopes import serves_sql
-from runlane_sdk._values.codec import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES
+from runlane_sdk._values.codec import MAX_TRANSFER_BYTES
+from runlane_sdk._values.untyped import MAX_WRAPPED_BYTES
 from runlane_sdk.kinds import ClaimLane
 
 MAX_LIST_LENGTH: Final = 1_000
 """Maximum length of each list in an item's details."""
 
-RESULTS_PER_PAGE: Final = MAX_TRANSFER_BYTES // MAX_VALUE_BYTES // 2
+RESULTS_PER_PAGE: Final = MAX_TRANSFER_BYTES // MAX_WRAPPED_BYTES
 
 _MAX_CHAIN: Final = 20_000
 """Maximum number of items visited when searching for blockers."""

@@ -27,10 +27,11 @@ from runlane.db.connection import Connection
 from runlane.db.tables import work_kinds
 from runlane.work.kinds import BUILT_IN_KINDS, AnyKind, runs_at_most_once
 from runlane.work.worker_scopes import covers_sql, serves_sql
-from runlane_sdk._values.codec import MAX_VALUE_BYTES
 from runlane_sdk._values.json_limits import find_unstorable
 from runlane_sdk._values.json_schemas import compile_schema
+from runlane_sdk._values.untyped import check_task_size
 from runlane_sdk._values.validation import MAX_ERRORS, MAX_LISTABLE_ERRORS, MAX_PATH_LENGTH, field_errors
+from runlane_sdk.errors import InvalidInput
 from runlane_sdk.kinds import DEFAULTS_KEY, KindSpec, Limit, split_defaults
 
 BUILT_IN_MODULES: Final[tuple[str, ...]] = (
@@ -243,7 +244,7 @@ def _is_same_function(kind: AnyKind, function: str) -> bool:
     return path in (own_path, kind.name) and (project == own_project or not (project and own_project))
 
 
-def validate_payload(kind: AnyKind, payload: object) -> str:
+def validate_payload(kind: AnyKind, payload: object, *, is_step: bool = False) -> str:
     """Validate a work item's payload and return it as canonical JSON, with sorted keys.
 
     For a kind that a user's application defines, only its JSON Schema is checked here. The application's own
@@ -253,10 +254,10 @@ def validate_payload(kind: AnyKind, payload: object) -> str:
     Raises:
         Invalid: `work.payload`, with the errors in `fields`.
     """
-    return build_payload_validator(kind)(payload)
+    return build_payload_validator(kind, is_step=is_step)(payload)
 
 
-def build_payload_validator(kind: AnyKind) -> Callable[[object], str]:
+def build_payload_validator(kind: AnyKind, *, is_step: bool = False) -> Callable[[object], str]:
     """Return the equivalent of `validate_payload` for one kind, which is faster for many payloads."""
     if isinstance(kind, KindSpec):
         others = kind.versions[1:] if isinstance(kind, RegisteredKind) else ()
@@ -265,7 +266,7 @@ def build_payload_validator(kind: AnyKind) -> Callable[[object], str]:
         find_errors, alternatives = partial(_model_errors, kind.payload), []
 
     def validate(payload: object) -> str:
-        text = given = encode_payload(kind.name, payload)
+        text = given = encode_payload(kind.name, payload, is_step=is_step)
         if isinstance(payload, dict) and DEFAULTS_KEY in payload:
             given = encode_canonical(split_defaults(payload)[0])
         if all(any(find(given)) for find in alternatives):
@@ -285,15 +286,21 @@ def _model_errors(model: type[BaseModel], text: str) -> Iterable[tuple[str, str]
     return ()
 
 
-def encode_payload(name: str, payload: object) -> str:
-    """Return a payload as canonical JSON, or raise `Invalid` if it cannot be stored. `name` is its kind's."""
+def encode_payload(name: str, payload: object, *, is_step: bool = False) -> str:
+    """Return a payload as canonical JSON, or raise `Invalid` if it cannot be stored. `name` is its kind's.
+
+    The payload of a step has no limit of its own, because each of its parts has one.
+    """
     _reject(name, find_unstorable(payload))
     try:
         text = encode_canonical(payload)
     except (TypeError, ValueError) as error:
         raise _invalid_payload(name, {"": f"The payload is not JSON-serializable: {error!s:.200}"}) from error
-    if (size := len(text.encode())) > MAX_VALUE_BYTES:
-        raise _invalid_payload(name, {"": f"The payload has {size} bytes; the limit is {MAX_VALUE_BYTES}."})
+    try:
+        if not is_step:
+            check_task_size(text, "payload")
+    except InvalidInput as error:
+        raise _invalid_payload(name, {"": error.detail}) from None
     return text
 
 

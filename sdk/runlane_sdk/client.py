@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypedDict, TypeVar, Unpack, cast
 from uuid import UUID
@@ -28,6 +29,7 @@ from runlane_sdk._transport.rest import (
     parse_sse,
 )
 from runlane_sdk._values.codec import Codec, to_json
+from runlane_sdk._values.large_values import find_references
 from runlane_sdk._values.round_trip import require_unmasked
 from runlane_sdk._values.snapshots import take_snapshot
 from runlane_sdk._values.values import Fields, dump_fields
@@ -433,7 +435,7 @@ class Client(RestClient):
 
         Args:
             definition: The name of a saved or built-in workflow, or a whole definition as a dict.
-            input: A model, dataclass or mapping, at most 64 KiB as JSON.
+            input: A model, dataclass or mapping, at most 8 MiB as JSON.
             scope: The existing targets or hosts to scan.
             key: A deduplication key, which only one unfinished run can have. Allowed only if the workflow
                 does not define its own key.
@@ -481,7 +483,20 @@ class Client(RestClient):
 
     def get_run(self, run_id: UUID | str) -> Run:
         """Return the run `run_id` with its steps, or raise `ApiError` (`run.not_found`)."""
-        return Run.model_validate(self.get(f"/v1/runs/{run_id}"))
+        return self._fetch_run(f"/v1/runs/{run_id}")
+
+    def _fetch_run(self, path: str) -> Run:
+        run = Run.model_validate(self.get(path))
+        if any(find_references([step.result for step in run.steps])):
+            run._load = partial(self.get_large_value, run.id)
+        return run
+
+    def get_large_value(self, run_id: UUID | str, digest: str) -> str:
+        """Download a large part of the run `run_id`'s input or results as JSON text, by its `digest`.
+
+        `RunHandle.result` does this for you. Raises `ApiError` (`value.not_found`) after retention.
+        """
+        return self.get_text(f"/v1/runs/{run_id}/values/{digest}")
 
     def cancel_run(self, run_id: UUID | str) -> None:
         """Cancel the run `run_id`. If it is too late, raise `ApiError` (`run.closed` or `run.finishing`)."""
@@ -491,9 +506,9 @@ class Client(RestClient):
         """Return the run `run_id` or, if its workflow repeats, the latest run of its chain."""
         run = self.get_run(run_id)
         if run.chain_id and run.closed_at:
-            run = Run.model_validate(self.get(f"/v1/runs/{run.id}/latest"))
+            run = self._fetch_run(f"/v1/runs/{run.id}/latest")
         while run.next_id:  # It has completed while it was being read.
-            run = Run.model_validate(self.get(f"/v1/runs/{run.id}/latest"))
+            run = self._fetch_run(f"/v1/runs/{run.id}/latest")
         return run
 
     def wait_for_run(

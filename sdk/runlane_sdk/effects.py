@@ -15,8 +15,10 @@ from uuid import UUID
 from pydantic import BaseModel
 
 from runlane_sdk._tracing import current_traceparent
-from runlane_sdk._values.codec import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES, Codec, to_json
+from runlane_sdk._values.codec import MAX_TRANSFER_BYTES, Codec, to_json
+from runlane_sdk._values.json_limits import MAX_RUN_REQUEST_BYTES
 from runlane_sdk._values.round_trip import require_unchanged, require_unmasked
+from runlane_sdk._values.untyped import check_task_size
 from runlane_sdk._values.values import Fields, dump_fields, dump_undeclared, read_iterators
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import EVENT_NAME
@@ -226,7 +228,8 @@ class AttemptEffects:
         Raises:
             InvalidInput: The payload (`work.payload`) or an option (`work.follow_up`) is not valid.
         """
-        text = to_json(kind.dump(payload), "payload", MAX_VALUE_BYTES)
+        text = to_json(kind.dump(payload), "payload")
+        check_task_size(text, "payload")
         size = len(text.encode())
         if errors := self._follow_up_errors(size, after, options):
             raise InvalidInput(
@@ -253,6 +256,7 @@ class AttemptEffects:
         size = self._write_bytes + len(writer.name) + len(text.encode())
         if len(self.writes) >= MAX_WRITES or size > MAX_TRANSFER_BYTES:
             detail = f"An attempt can commit at most {MAX_WRITES} writes and {MAX_TRANSFER_BYTES} bytes."
+            detail += " Spread the writes over several follow-ups."
             raise InvalidInput(detail, code="work.write")
         self._write_bytes = size
         self.writes.append((writer.name, text))
@@ -263,9 +267,11 @@ class AttemptEffects:
         Raises `InvalidInput` (`work.event`) if the event is invalid, exceeds a limit or would arrive changed.
         """
         if len(self.events) >= MAX_EVENTS:
-            raise InvalidInput(
-                f"A task can emit at most {MAX_EVENTS} events in one attempt.", code="work.event"
+            detail = (
+                f"A task can emit at most {MAX_EVENTS} events in one attempt. Emit one event with a list, or "
+                "emit from a step with `for_each`, in which each element has its own limit."
             )
+            raise InvalidInput(detail, code="work.event")
         self.events.append((name, encode_event(name, data)))
 
     def start_run(self, workflow: str, start: RunStart) -> None:
@@ -275,14 +281,13 @@ class AttemptEffects:
             self._equal_starts[identity] += 1
             start = start.model_copy(update={"origin": f"{identity}/{self._equal_starts[identity]}"})
         text = start.model_dump_json(exclude_defaults=True)
-        size = self._bytes + len(text.encode())
-        if len(self.run_starts) >= MAX_RUN_STARTS or size > MAX_FOLLOW_UP_BYTES:
+        size = sum(len(each) for _, each in self.run_starts) + len(text.encode())
+        if len(self.run_starts) >= MAX_RUN_STARTS or size > MAX_RUN_REQUEST_BYTES:
             detail = (
                 f"An attempt can start at most {MAX_RUN_STARTS} workflows, whose inputs must fit in "
-                f"{MAX_FOLLOW_UP_BYTES} bytes. To start more, use child workflows."
+                f"{MAX_RUN_REQUEST_BYTES:,} bytes together. To start more, use child workflows."
             )
             raise InvalidInput(detail, code="work.follow_up")
-        self._bytes = size
         self.run_starts.append((workflow, text))
 
     def _follow_up_errors(
@@ -290,9 +295,9 @@ class AttemptEffects:
     ) -> dict[str, str]:
         errors = _option_errors(options)
         if len(self._follow_ups) >= MAX_FOLLOW_UPS:
-            errors[""] = f"An item can have at most {MAX_FOLLOW_UPS} follow-ups."
+            errors[""] = f"An item can have at most {MAX_FOLLOW_UPS} follow-ups. Let those enqueue the rest."
         if self._bytes + size > MAX_FOLLOW_UP_BYTES:
-            errors["payload"] = f"All follow-up payloads must fit in {MAX_FOLLOW_UP_BYTES} bytes."
+            errors["payload"] = f"All follow-up payloads must fit in {MAX_FOLLOW_UP_BYTES} bytes. Pass IDs."
         if len(after) > MAX_DEPENDENCIES:
             errors["after"] = f"An item can have at most {MAX_DEPENDENCIES} dependencies, not {len(after)}."
         elif not all(isinstance(dep, UUID) or self._contains(dep) for dep in after):

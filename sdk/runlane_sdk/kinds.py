@@ -21,6 +21,7 @@ from pydantic import (
     model_validator,
 )
 
+from runlane_sdk._values.annotations import FlagSchema
 from runlane_sdk._values.round_trip import as_stored, require_unchanged
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import EventFilter
@@ -250,7 +251,7 @@ class WorkKind(Generic[PayloadT_co]):
     @property
     def payload_schema(self) -> dict[str, Any]:
         """The JSON Schema of its payload."""
-        return self.payload.model_json_schema()
+        return self.payload.model_json_schema(schema_generator=FlagSchema)
 
     @property
     def spec(self) -> KindSpec:

@@ -6,7 +6,8 @@ from uuid import UUID
 
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field
 
-from runlane_sdk._values.untyped import remove_tags
+from runlane_sdk._values.large_values import LoadText, expand
+from runlane_sdk._values.untyped import restore_untyped
 from runlane_sdk.errors import InvalidInput
 
 
@@ -103,6 +104,8 @@ class Run(Resource):
     """Empty in a list of runs."""
     summary: dict[str, Any] | None = None
     """Once it has ended, the causes of a failure and the gaps of a scan."""
+    _load: LoadText | None = None
+    """Set by the client if a result is large."""
 
     @property
     def causes(self) -> list[str]:
@@ -127,8 +130,12 @@ class Run(Resource):
 
     @property
     def results(self) -> dict[str, Any]:
-        """The `result` of each completed step, by its id."""
-        return {step.step_id: remove_tags(step.result) for step in self.steps if step.status == "completed"}
+        """The `result` of each completed step as JSON values, by its id. This downloads the large ones."""
+        completed = [step for step in self.steps if step.status == "completed"]
+        results = {step.step_id: step.result for step in completed}
+        if self._load:
+            results = expand(results, self._load)
+        return {step_id: restore_untyped(each) for step_id, each in results.items()}
 
 
 class Host(Resource):

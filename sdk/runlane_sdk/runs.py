@@ -5,7 +5,7 @@ import logging
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cache, cached_property, partial
 from typing import Any, Generic, Protocol, TypeVar, cast
 from uuid import UUID
 
@@ -13,6 +13,7 @@ from pydantic import BaseModel, ValidationError
 
 from runlane_sdk._discovery import is_importing
 from runlane_sdk._engine.step_graph import UNSUCCESSFUL, Condition
+from runlane_sdk._values.large_values import LoadText, expand, expand_snapshot
 from runlane_sdk._values.snapshots import FindModule, take_snapshot
 from runlane_sdk._values.untyped import as_plain_json
 from runlane_sdk._values.values import ValueType, dump_undeclared
@@ -95,13 +96,13 @@ class StepRef(Generic[T_co]):
 
 
 class _ReceivedType(ValueType):
-    """The type of a value that comes through the API. The server escapes what looks like a tag in it."""
+    """The type of a value that comes through the API. The server wraps what looks like a wrapper."""
 
     def restore(self, stored: object) -> Any:
         return super().restore(as_plain_json(stored))
 
     def restore_result(self, stored: object, snapshot: str | None, find_module: object = None) -> Any:
-        return self.refine(self.restore(stored), snapshot)
+        return ValueType(self.annotation).restore_sent(as_plain_json(stored), snapshot)
 
 
 class ReceiveRef(StepRef[T]):
@@ -318,7 +319,7 @@ class RunHandle:
                 a signal whose key it has seen before.
 
         Raises:
-            InvalidInput: The value has the wrong type (`step.value`), or it exceeds 256 KiB or cannot be
+            InvalidInput: The value has the wrong type (`step.value`), or it exceeds 8 MiB or cannot be
                 serialized without loss (`work.value`).
             ApiError: The step has received a different value (`step.received`), or no longer accepts signals
                 (`step.closed`).
@@ -469,13 +470,9 @@ class RunHandle:
         if not (completed or found.for_each):
             detail = f"Step {found.step_id!r} of run {run.id} is {found.status} and has no result."
             raise PermanentError(f"{detail} Read a step that every branch reaches.", code="step.no_result")
+        load = cache(partial(self.client.get_large_value, run.id))
         try:
-            if isinstance(step, str):
-                values = [as_plain_json(job["value"]) for job in completed]
-            else:
-                values = [
-                    step.job_type.restore_result(job["value"], job.get("snapshot")) for job in completed
-                ]
+            values = [_restore_job(step, job, load) for job in completed]
         except ValidationError as error:
             detail = (
                 f"The result of step {found.step_id!r} does not match its annotation. Read it by its name."
@@ -484,3 +481,10 @@ class RunHandle:
         except ValueError as error:
             raise InvalidInput(str(error), code="step.result_type") from None
         return cast("T", values if found.for_each else values[0])
+
+
+def _restore_job(step: StepRef[object] | str, job: Mapping[str, Any], load: LoadText) -> Any:
+    stored = expand(job["value"], load)
+    if isinstance(step, str):
+        return as_plain_json(stored)
+    return step.job_type.restore_result(stored, expand_snapshot(job.get("snapshot"), load))

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Coroutine, Iterator
 from datetime import datetime
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from importlib import import_module
 from typing import Any, Final, TypeVar, overload
 from uuid import UUID
@@ -12,6 +12,7 @@ from pydantic import BaseModel, Field, PydanticUserError, ValidationError
 
 from runlane_sdk._engine.input_types import InputValidation
 from runlane_sdk._values.codec import Codec
+from runlane_sdk._values.large_values import LoadText, expand, expand_snapshot
 from runlane_sdk._values.untyped import Untyped, as_plain_json
 from runlane_sdk._values.values import ValueType
 from runlane_sdk.client import read_inventory
@@ -45,6 +46,11 @@ class JobResult(BaseModel, frozen=True):
     """Whether it stands for no element, because the step that should have returned the list did not."""
     snapshot: str | None = Field(default=None, repr=False)
     """What the SDK needs to restore the value exactly, if its JSON is not enough."""
+
+    def expand(self, load: LoadText) -> "JobResult":
+        """Return a copy whose large parts have been fetched with `load`."""
+        parts = {"value": expand(self.value, load), "snapshot": expand_snapshot(self.snapshot, load)}
+        return self.model_copy(update=parts)
 
 
 class StepTask(BaseModel, frozen=True):
@@ -91,7 +97,6 @@ class Step(BaseModel, frozen=True):
     Attributes:
         run_id: The run's ID.
         step_id: The step's name.
-        input: The run's input, as JSON values.
     """
 
     run_id: UUID
@@ -102,13 +107,20 @@ class Step(BaseModel, frozen=True):
     Each element of a fan-out has its own key. The key stays the same across retries and reruns, until the
     step is compensated or a completed run is repeated. A compensation gets the key of the job it reverses.
     """
-    input: dict[str, Any] = {}
+    stored_input: dict[str, Any] = Field({}, alias="input", repr=False)
+    """The input with references in place of its large fields. Use `input`."""
     scheduled_at: datetime | None = None
     """When the run's schedule was due, in the schedule's time zone and without jitter. A rerun keeps it."""
     upstream: dict[str, str] = {}
     """The status of each step that this one needs, directly or not."""
     tasks: dict[str, StepTask] = Field({}, repr=False)
     """By step id, the tasks of the `upstream` steps."""
+
+    @cached_property
+    def input(self) -> dict[str, Any]:
+        """The run's input, as JSON values. Its large fields are loaded when you first read it."""
+        values: dict[str, Any] = expand(self.stored_input, _load_text)
+        return values
 
     def results(self, step: str | StepRef[object] | WorkHandler[Any], as_type: Any = None) -> list[JobResult]:
         """Return the outcome of every job of an earlier step, including failed and skipped jobs.
@@ -125,7 +137,7 @@ class Step(BaseModel, frozen=True):
         """
         step_id, found = self._find(step), list[JobResult]()
         while page := call_worker(GET_JOB_RESULTS, (step_id, found[-1].subject_id if found else None)):
-            found += page
+            found += [job.expand(_load_text) for job in page]
         task = self.tasks.get(step_id)
         return [
             job.model_copy(update={"value": task.decode(job.value, as_type, job.snapshot)})
@@ -228,8 +240,14 @@ GET_JOB_RESULT: Final = Function("runs.get_job_result", tuple[str, UUID], list[J
 """Returns a step's result for one subject, if there is one."""
 GET_JOB_SOURCES: Final = Function("runs.get_job_sources", UUID, JobSources)
 """Takes the running item's id."""
+GET_LARGE_VALUE: Final = Function("runs.get_large_value", str, str)
+"""Takes the digest in a reference, and returns the value's JSON text."""
 SAVE_VALIDATION: Final = Function("runs.save_validation", InputValidation, InputValidation)
 """Stores the validated input of the running item's run, unless it has one. Returns the one that it has."""
+
+
+def _load_text(digest: str) -> str:
+    return call_worker(GET_LARGE_VALUE, digest)
 
 
 def current_step() -> Step:

@@ -39,6 +39,7 @@ from api.console.filters import (
 from api.console.formatting import as_text, elapsed, humanize, plural, sentence
 from api.console.forms import REASON, Done, Field, Form, parse, report_bulk
 from api.console.graph_layout import link_step
+from api.console.pages.large_values import list_large_values
 from api.console.pages.run_list import link_run
 from api.console.rendering import redirect
 from api.console.routing import Context, Deferred, action, page
@@ -59,6 +60,7 @@ from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, JobStatus, Pri
 from runlane.registry.runs import rerun
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
+from runlane_sdk._values.large_values import describe_references
 
 _MAX_RETRIED: Final = 1_000
 
@@ -174,6 +176,7 @@ async def show_job(context: Context, job_id: UUID) -> View | Response:
     blocks = [
         None if is_plain else Notice(sentence(diagnosis.text), Status(job.status).tone),
         Text("Result", format_result(job.result)),
+        await list_large_values(context, job.run_id, {"result": job.result}),
         Facts(facts),
         Table(attempts, attempt_columns, title="Attempts", key="attempt", wrap=True),
         _summarize_checks(diagnosis),
@@ -192,7 +195,7 @@ async def show_job(context: Context, job_id: UUID) -> View | Response:
 
 def format_result(result: object) -> str:
     """Return a job's result as text, which is empty only if there is none. 0 and false are results."""
-    return "" if result is None else as_text(result) or '""'
+    return "" if result is None else as_text(describe_references(result)) or '""'
 
 
 def _summarize_checks(diagnosis: JobDiagnosis) -> Table:

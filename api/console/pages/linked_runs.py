@@ -24,7 +24,9 @@ from runlane.registry.inspection.queries import (
 )
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs.search import summarize_input
+from runlane.registry.runs.sent_values import UnreadValue
 from runlane_sdk._engine.step_graph import WorkflowTool
+from runlane_sdk._values.large_values import find_references
 
 MAX_CHILDREN: Final = 5
 MAX_UNREAD_VALUES: Final = 10
@@ -106,10 +108,18 @@ async def load_unread_values(context: Context, run: RunDetail) -> Table | None:
         return None
     page = validate(PageQuery, {"limit": MAX_UNREAD_VALUES})
     values = (await rest.list_unread_values(context.access, run.id, page)).items
+
+    def describe(unread: UnreadValue) -> list[object]:
+        downloads = [
+            Link(f"Download {path}".strip(), f"/runs/{run.id}/values/{digest}")
+            for path, digest, _ in find_references(unread.value)
+        ]
+        return [Mono(clip(format_result(unread.value) or "None", _MAX_VALUE_CHARS)), *downloads]
+
     columns = [
         Column("Step", lambda each: Mono(each.step_id), "s"),
         Column("Key", "key", "m"),
-        Column("Value", lambda each: Mono(clip(format_result(each.value) or "None", _MAX_VALUE_CHARS))),
+        Column("Value", describe),
         Column("Sent by", "sent_by", "s"),
         Column("Sent", "created_at", "xs"),
     ]

@@ -31,6 +31,7 @@ from api.console.components import (
 from api.console.formatting import as_text, duration, humanize, plural, precise_duration, sentence
 from api.console.forms import REASON, Done, Field, Form, scope_fields, validate
 from api.console.graph_layout import lay_out, link_step
+from api.console.pages.large_values import list_large_values
 from api.console.pages.linked_runs import (
     link_unsettled_child,
     load_children,
@@ -58,6 +59,7 @@ from api.runs.reruns import RerunResponder
 from api.runs.schemas import RerunRun, RunDetail
 from api.schemas import ReasonRequest
 from runlane.core import names
+from runlane.core.errors import Conflict
 from runlane.core.validation import raising_refused
 from runlane.inventory import history
 from runlane.inventory.lists import counts
@@ -76,6 +78,7 @@ from runlane.workspaces.api_keys import Permission
 from runlane_sdk._engine.cancellation import plan_cancellation
 from runlane_sdk._engine.rerun_plans import plan_rerun
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
+from runlane_sdk._values.large_values import describe_references, find_references
 from runlane_sdk.outcomes import CancelOutcome
 
 
@@ -128,7 +131,8 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
     bars = await load_time_bars(context, run)
     details: list[Block | None] = [
         _describe_run(context, run, bars),
-        Text("Input", run.input),
+        Text("Input", describe_references(run.input)),
+        await list_large_values(context, run_id, {"input": run.input}),
         Text("Overrides", run.overrides),
     ]
     repeating_step = None
@@ -170,7 +174,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
     if await _can_move(context, run):
         actions.append(f"{path}/rerun-current")
     blocks.append(steps if run.is_scan else None)  # What a scan has missed matters more.
-    if run.input and not (run.is_scan or run.targets_total):
+    if run.input and not (run.is_scan or run.targets_total or any(find_references(run.input))):
         actions.append(f"{path}/edit")
     badges: list[object] = [
         Status("paused") if is_paused else get_run_status(run),
@@ -395,6 +399,9 @@ async def rerun_run(context: Context, run_id: UUID) -> Form:
 async def edit_input(context: Context, run_id: UUID) -> Form:
     args = context.access.conn, context.access.workspace_id
     run = await rest.get_run(context.access, context.resources, run_id)
+    if any(find_references(run.input)):
+        detail = "The input is too large for a form. Download it, and start a run with the SDK or the API."
+        raise Conflict(detail, code="run.input")
     source = await get_definition_source(*args, run_id)
     definition = (await find_definition(*args, source)).definition
     inputs = fill_input_fields(list_input_fields(definition), run.input)

@@ -29,6 +29,7 @@ from api.console.formatting import clip, elapsed, plural, with_query
 from api.console.forms import Done, Field, Form, invalid_fields, validate
 from api.console.graph_layout import describe_modifiers, get_step_status, link_step
 from api.console.pages.jobs import format_result
+from api.console.pages.large_values import list_large_values
 from api.console.pages.work_items import list_attempts
 from api.console.routing import Context, action
 from api.console.run_charts import TimeBar
@@ -47,6 +48,7 @@ from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, Condition, WorkflowTool
+from runlane_sdk._values.large_values import describe_references
 
 _MAX_RESULT_CHARS: Final = 120
 
@@ -140,11 +142,12 @@ async def load_step(context: Context, run: RunDetail, step: Step) -> list[Block 
     actions = _list_step_actions(context, run, step)
     blocks: list[Block | None] = []
     if step.tool_id == WorkflowTool.APPROVAL:
-        blocks.append(await _describe_approval(context, run, step.step_id))
+        blocks += await _describe_approval(context, run, step.step_id)
         if step.status is StepStatus.RUNNING and not context.can(Permission.RUNS_APPROVE):
             blocks.append(Notice(f"Deciding needs the permission '{Permission.RUNS_APPROVE}'."))
     elif not context.can(Permission.JOBS_READ):
         blocks.append(Text("Result", format_result(step.result)))
+        blocks.append(await list_large_values(context, run.id, {"result": step.result}))
         blocks.append(Notice(f"The step's details need the permission '{Permission.JOBS_READ}'."))
     elif step.tool_id not in WORKFLOW_TOOLS:
         blocks.append(await _list_scan_jobs(context, run.id, step))
@@ -156,7 +159,7 @@ async def load_step(context: Context, run: RunDetail, step: Step) -> list[Block 
             path = link_step(run.id, step.step_id).path
             blocks.append(ElementList(path, detail.jobs, detail.matched, job and job.id, every))
         if job:
-            blocks += _describe_job(context, step, job, run.release)
+            blocks += await _describe_job(context, run, step, job)
         if job and job.call and (job.status, job.display_status) == (JobStatus.IN_PROGRESS, "blocked"):
             actions.append(f"/work-items/{job.call.work_item_id}/release")
     text = None if is_in_summary(run, step) else _omit_obvious(step)
@@ -184,8 +187,10 @@ def _list_step_actions(context: Context, run: RunDetail, step: Step) -> list[str
     return [f"{link_step(run.id, step.step_id).path}/{verb}" for verb in verbs]
 
 
-def _describe_job(context: Context, step: Step, job: StepJobDetail, release: str | None) -> list[Block]:
-    blocks: list[Block] = []
+async def _describe_job(
+    context: Context, run: RunDetail, step: Step, job: StepJobDetail
+) -> list[Block | None]:
+    blocks: list[Block | None] = []
     if job.subject:
         verb = "rerun" if job.status in JOBS.terminal else "cancel"
         actions = [f"/jobs/{job.id}/{verb}"] if context.access.may_enqueue and not step.closed_at else []
@@ -201,13 +206,15 @@ def _describe_job(context: Context, step: Step, job: StepJobDetail, release: str
     if error and error.strip() not in job.status_text:  # It has a traceback, or is longer than the sentence.
         blocks.append(Log("Error", _omit_repeated_message(error)))
     if job.call:
-        blocks.append(Text("Arguments", job.call.arguments))
+        blocks.append(Text("Arguments", describe_references(job.call.arguments)))
     blocks.append(Text("Result", format_result(job.result)))
+    stored = {"result": job.result, "arguments": job.call and job.call.arguments}
+    blocks.append(await list_large_values(context, run.id, stored))
     if job.call:
         blocks.append(Text("Last progress report", job.call.progress, is_prose=True))
         is_skipped = job.status is JobStatus.SKIPPED
         blocks += list_attempts(
-            job.call.work_item_id, job.call.attempts, error, is_skipped=is_skipped, release=release
+            job.call.work_item_id, job.call.attempts, error, is_skipped=is_skipped, release=run.release
         )
     elif step.task and not context.can(Permission.WORK_ITEMS_READ):
         blocks.append(
@@ -262,13 +269,13 @@ async def _confirm(
         return Done(message, f"/runs/{run_id}")
 
     text = f"{verb} the step {step_id} of “{run.name}”? {consequence}"
-    is_approval = step.tool_id == WorkflowTool.APPROVAL
-    return Form(
-        text, submit, preview=await _describe_approval(context, run, step_id) if is_approval else None
-    )
+    if step.tool_id != WorkflowTool.APPROVAL:
+        return Form(text, submit)
+    facts, _ = await _describe_approval(context, run, step_id)
+    return Form(text, submit, preview=facts)
 
 
-async def _describe_approval(context: Context, run: RunDetail, step_id: str) -> Facts:
+async def _describe_approval(context: Context, run: RunDetail, step_id: str) -> tuple[Facts, Table | None]:
     approval = await rest.get_approval(context.access, run.id, step_id)
     facts: dict[str, object] = {
         "Question": approval.question,
@@ -289,7 +296,8 @@ async def _describe_approval(context: Context, run: RunDetail, step_id: str) -> 
         facts[f"Then {step.step_id}"] = Mono(
             f"{step.run} {encode_json(step.config)}" if step.config else step.run
         )
-    return Facts(facts, "What this approval covers")
+    results = {each.step_id: each.result for each in approval.results}
+    return Facts(facts, "What this approval covers"), await list_large_values(context, run.id, results)
 
 
 def describe_suppliers(run: RunDetail) -> str | None:

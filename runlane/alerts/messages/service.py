@@ -28,6 +28,7 @@ from runlane.db.connection import Connection
 from runlane.inventory.findings.locations import affected_sql
 from runlane.registry.inspection.approval_details import get_approval_detail
 from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH
+from runlane_sdk._values.large_values import describe_references
 
 _PLACES: Final = affected_sql("r")
 _LOOKUPS: Final = {
@@ -116,10 +117,10 @@ async def _load_approval(conn: Connection, event: EventSummary) -> dict[str, obj
         return {}
     return {
         "named_findings": "; ".join(each.summary for each in approval.findings),
-        "input": approval.input,
+        "input": describe_references(approval.input),
         "overrides": approval.overrides,
         "supplied_by": ", ".join(approval.supplied_by),
-        "step_results": {each.label: each.result for each in approval.results},
+        "step_results": {each.label: describe_references(each.result) for each in approval.results},
     }
 
 

@@ -33,7 +33,7 @@ from runlane.cli.output import (
     print_result,
     print_rows,
 )
-from runlane.cli.step_output import print_logs
+from runlane.cli.step_output import format_value, print_logs
 
 app = typer.Typer(
     no_args_is_help=True, help="Inspect, cancel and rerun jobs, the units of work within a run's steps."
@@ -98,7 +98,7 @@ def show(job: JobId, as_json: JsonFlag = False) -> None:
     if item_id := found["work_item_id"]:
         fields.append(("WORK ITEM", f"{item_id} (its log: runlane work show {item_id})"))
     if found["result"] is not None:
-        fields.append(("RESULT", json.dumps(found["result"], ensure_ascii=False)))
+        fields.append(("RESULT", format_value(found["run_id"], found["result"])))
     for attempt in get_field(found, "attempts", list[Json]):
         if attempt["outcome"] == "completed" and attempt["summary"]:
             fields += _describe_records(get_field(attempt, "summary", Json))

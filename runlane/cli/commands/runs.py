@@ -59,7 +59,7 @@ from runlane.cli.run_selection import (
     require_run_or_filters,
     with_run_filters,
 )
-from runlane.cli.step_output import print_logs, print_step
+from runlane.cli.step_output import format_value, print_logs, print_step
 from runlane.core import names
 
 app = typer.Typer(no_args_is_help=True, help="Start, watch and control runs of workflows and scans.")
@@ -276,7 +276,11 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     if found["successor_id"]:
         fields.append(("RERUN AS", found["successor_id"]))
     fields += [(name.upper(), found[name]) for name in ("key", "timeout_s", "scheduled_at") if found[name]]
-    fields += [(name.upper(), _as_text(found[name])) for name in ("input", "overrides") if found[name]]
+    fields += [
+        (name.upper(), format_value(found["id"], found[name]))
+        for name in ("input", "overrides")
+        if found[name]
+    ]
     if found["supplied_by"] not in ([], [found["created_by"]]):
         fields.append(("SUPPLIED BY", ", ".join(get_field(found, "supplied_by", list[str]))))
     if compacted := found.get("compacted_jobs"):
@@ -294,10 +298,10 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
         print("", *results, sep="\n")
     if current:
         print()
-        print_step(*current)
+        print_step(found["id"], *current)
         _suggest_for_step(found["id"], current[0])
     for name, approval in approvals.items():
-        print("", *map(escape_controls, _describe_approval(name, approval)), sep="\n")
+        print("", *map(escape_controls, _describe_approval(found["id"], name, approval)), sep="\n")
         note(f"Next: runlane run step approve {found['id']} {name}")
     if lines := list(describe_summary(found, is_detailed=True)):
         print("", *lines, sep="\n")
@@ -363,12 +367,12 @@ def _load_approvals(client: ApiClient, run: Json) -> dict[str, Json]:
     }
 
 
-def _describe_approval(step_id: str, approval: Json) -> Iterator[str]:
+def _describe_approval(run_id: object, step_id: str, approval: Json) -> Iterator[str]:
     yield f"Step {step_id} awaits approval. {approval['question'] or ''}".rstrip()
     for finding in get_field(approval, "findings", list[Json]):
         yield f"  Finding: {finding['summary']}"
     for each in get_field(approval, "results", list[Json]):
-        value = "not known yet" if each["is_pending"] else _as_text(each["result"])
+        value = "not known yet" if each["is_pending"] else format_value(run_id, each["result"])
         yield f"  After {each['label']}: {value}"
     for step in get_field(approval, "next_steps", list[Json]):
         options = f" {_as_text(step['config'])}" if step["config"] else ""
@@ -595,7 +599,7 @@ def show_step(run: RunId, step: StepId, element: Element = None, as_json: JsonFl
     if as_json:
         print_json({"step": summary, **detail})
     else:
-        print_step(summary, detail)
+        print_step(found["id"], summary, detail)
         _suggest_for_step(found["id"], summary)
 
 

@@ -154,6 +154,8 @@ from runlane.db.tables.tenancy import (
 )
 from runlane.db.tables.work import (
     channel_secret,
+    large_value_holders,
+    large_values,
     release_tasks,
     work_attempts,
     work_dead_letters,

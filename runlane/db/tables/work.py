@@ -234,3 +234,25 @@ channel_secret = table(
     required("secret", sa.Text),
     sa.PrimaryKeyConstraint("singleton"),
 )
+
+# A large part of an input, a result or a signal. See `runlane.work.large_values`.
+large_values = table(
+    "large_values",
+    workspace_id(),
+    required("digest", sa.Text),  # The SHA-256 of `text`, in hexadecimal.
+    required("text", sa.Text),
+    sa.PrimaryKeyConstraint("workspace_id", "digest"),
+)
+
+# A run or a row of `sent_values` that needs a large value.
+large_value_holders = table(
+    "large_value_holders",
+    required("holder_id", sa.Uuid),
+    required("workspace_id", sa.Uuid),
+    required("digest", sa.Text),
+    sa.PrimaryKeyConstraint("workspace_id", "digest", "holder_id"),
+    sa.ForeignKeyConstraint(
+        ["workspace_id", "digest"], ["large_values.workspace_id", "large_values.digest"], ondelete="CASCADE"
+    ),
+    index("large_value_holders_by_holder", "holder_id"),
+)

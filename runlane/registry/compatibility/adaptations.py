@@ -10,10 +10,12 @@ from uuid import UUID
 from runlane.core.errors import Invalid
 from runlane.core.offload import run_in_thread
 from runlane.db.connection import Connection
-from runlane.registry.compatibility.step_fit import Code, Document, JobRef, RunFit
-from runlane.registry.compatibility.stored_runs import CodeLoader, FanOuts
+from runlane.registry.compatibility.step_fit import Code, Document, JobRef, RunFit, get_task_name
+from runlane.registry.compatibility.stored_runs import CodeLoader, FanOuts, has_large_values
+from runlane.work import large_values
 from runlane.work.declared_types import Misfit
 from runlane.work.functions import CallContext
+from runlane_sdk._engine.arguments import RESULT
 from runlane_sdk._transport.protocol import UNREADABLE
 from runlane_sdk.steps import Adaptation
 
@@ -62,10 +64,13 @@ async def adapt_step(context: CallContext, _item_id: UUID) -> Adaptation:
         code = await loader.load(job["release"])
         fan_outs = _list_fan_outs(job["definition"], step_id, code, job["subject_id"])
         run = (await loader.load_runs([run_id], fan_outs))[run_id]
+        if has_large_values(run):
+            run = await loader.expand(run, _list_judged_sources(job["definition"], step_id, code))
+        spec = await large_values.load(conn, workspace_id, job["spec"])
         fit = RunFit(run, code, loader.releases)
         try:
             adaptation, added = await run_in_thread(
-                workspace_id, lambda: fit.adapt(step_id, JobRef(job["subject_id"], job["spec"]))
+                workspace_id, lambda: fit.adapt(step_id, JobRef(job["subject_id"], spec))
             )
         except Misfit as misfit:
             raise Invalid(_describe_refusal(job["release"], run.release, misfit), code=UNREADABLE) from None
@@ -75,6 +80,16 @@ async def adapt_step(context: CallContext, _item_id: UUID) -> Adaptation:
             while ancestor_id:
                 ancestor_id = await mark_as_mixed(conn, workspace_id, ancestor_id)
     return adaptation
+
+
+def _list_judged_sources(definition: Document, step_id: str, code: Code) -> set[str] | None:
+    """Return what a step takes, if it has kept its types. Otherwise its readers count too, so return None."""
+    step = definition["jobs"][step_id]
+    task = code.tasks.get(get_task_name(step) or "")
+    if task and task.types.signature != step["signature"]:
+        return None
+    sources = set(step.get("arguments", {}).values())
+    return sources | {step["undoes"]} if RESULT in sources else sources
 
 
 def _list_fan_outs(definition: Document, step_id: str, code: Code, subject_id: UUID) -> FanOuts:

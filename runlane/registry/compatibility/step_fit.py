@@ -29,6 +29,7 @@ from runlane.work.declared_types import (
 from runlane.work.task_versions import TaskVersion, match_parameters
 from runlane_sdk._engine.arguments import ELEMENT, INPUT, RESULT, get_input_key
 from runlane_sdk._engine.step_graph import TASK_PREFIX, WorkflowTool, find_upstream
+from runlane_sdk._values.large_values import is_reference
 from runlane_sdk._values.untyped import as_plain_json
 from runlane_sdk._workflow_steps import list_completed
 from runlane_sdk.steps import Adaptation, name_result
@@ -155,7 +156,7 @@ class _Source:
         values = [
             (ELEMENT, element, written and written.element)
             for _, value, written in self.values
-            for element in (value if isinstance(value, list) else ())
+            for element in _list_elements(value)
         ]
         coming, own, new = (each and each.element for each in (self.coming, self.own, self.new))
         return replace(self, path=f"{self.path}[]", values=values, coming=coming, own=own, new=new)
@@ -614,6 +615,13 @@ def read_unread_value(
     written = declare(own.get(step_id, {}).get("config", {}).get("schema"))
     wanted = declare(new[step_id].get("config", {}).get("schema"))
     return Reader().read(plain, written if written.accepts(plain) else None, wanted, step_id)
+
+
+def _list_elements(value: object) -> list[object]:
+    """A large list is not loaded to judge one job, whose own element then replaces the reference."""
+    if is_reference(value):
+        return [value]
+    return value if isinstance(value, list) else []
 
 
 def _get_read_step(step: Document) -> object:

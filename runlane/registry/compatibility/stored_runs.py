@@ -16,9 +16,12 @@ from runlane.registry.compatibility.step_fit import Code, Document, RunData, Sto
 from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
 from runlane.registry.lifecycle.guards import COMPLETED, PENDING, is_rerun
 from runlane.registry.lifecycle.states import StepStatus
+from runlane.work import large_values
 from runlane.work.task_versions import TaskVersion, parse_task_version
+from runlane_sdk._engine.arguments import INPUT
 from runlane_sdk._engine.step_graph import WorkflowTool
 from runlane_sdk._transport.protocol import TaskTypes
+from runlane_sdk._values.large_values import find_references
 
 _RELEASES: Final = """
 SELECT name, created_at, workflows::text,
@@ -145,6 +148,24 @@ class CodeLoader:
             parents = await self.load_runs(parent_ids, FanOuts((), (), UUID(int=0)))
         return {row["id"]: _build_run(row, results.get(row["id"], {}), parents) for row in rows}
 
+    async def expand(self, run: RunData, sources: Collection[str] | None = None) -> RunData:
+        """Return a run with its large values, or with only those of some `sources` of a step's arguments."""
+
+        async def load(source: str, stored: Any) -> Any:
+            is_wanted = sources is None or source in sources or source.partition(".")[0] in sources
+            return await large_values.load(self._conn, self._workspace_id, stored) if is_wanted else stored
+
+        values = run.input and {key: await load(f"{INPUT}.{key}", each) for key, each in run.input.items()}
+        results = {
+            step_id: [replace(each, value=await load(step_id, each.value)) for each in jobs]
+            for step_id, jobs in run.results.items()
+        }
+        unread = [(step_id, await load(step_id, each)) for step_id, each in run.unread]
+        parent = run.parent
+        if parent and sources is None:
+            parent = (await self.expand(parent[0]), parent[1])
+        return replace(run, input=values, results=results, unread=unread, parent=parent)
+
     async def _load_results(
         self, run_ids: Sequence[UUID], fan_outs: FanOuts | None
     ) -> dict[UUID, dict[str, list[StoredResult]]]:
@@ -165,6 +186,12 @@ class CodeLoader:
                 results = found.setdefault(row["run_id"], {}).setdefault(row["step_id"], [])
                 results += [query.to_row(row, StoredResult)] if row["subject_id"] else []
         return found
+
+
+def has_large_values(run: RunData) -> bool:
+    results = [each.value for jobs in run.results.values() for each in jobs]
+    stored = [run.input, results, [value for _, value in run.unread]]
+    return any(find_references(stored)) or bool(run.parent and has_large_values(run.parent[0]))
 
 
 def _build_run(row: Record, results: Mapping[str, Any], parents: Mapping[UUID, RunData]) -> RunData:

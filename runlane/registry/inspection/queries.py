@@ -11,7 +11,7 @@ from sqlalchemy import BigInteger, Float, case, func, literal_column, select, te
 from sqlalchemy.dialects.postgresql import JSONB
 
 from runlane.core import names
-from runlane.core.errors import Conflict
+from runlane.core.errors import Conflict, NotFound
 from runlane.core.read_models import described, get_values, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
@@ -55,6 +55,7 @@ from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
 from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS, is_step, lacks_jobs
 from runlane.registry.runs.search import SearchPlan, find_matches, matches_text, next_run_misses, plan_search
 from runlane.registry.runs.sent_values import count_unread
+from runlane.work import large_values
 from runlane_sdk._engine.step_graph import (
     TASK_PREFIX,
     WORKFLOW_TOOLSET,
@@ -696,6 +697,24 @@ async def list_step_results(
     )
     statement = statement.where(*in_step, jobs.c.toolset == WORKFLOW_TOOLSET, text(f"NOT {is_rerun('jobs')}"))
     return await fetch_page(conn, statement, _RESULT_ORDERS, page, StepResult)
+
+
+_HOLDS_VALUE: Final = """
+SELECT EXISTS (
+  SELECT FROM large_value_holders v, job_histories h
+  WHERE v.workspace_id = $1 AND v.digest = $3 AND h.workspace_id = $1 AND h.id = $2
+    AND (v.holder_id = h.id
+         OR EXISTS (SELECT FROM sent_values WHERE id = v.holder_id AND chain_id = h.chain_id)))
+"""
+
+
+async def get_large_value(conn: Connection, workspace_id: UUID, run_id: UUID, digest: str) -> str:
+    """Return the JSON text of one of a run's large values, or raise `run.not_found` or `value.not_found`."""
+    await get_run_summary(conn, workspace_id, run_id)
+    if not await conn.fetchval(_HOLDS_VALUE, workspace_id, run_id, digest):
+        detail = f"Run '{run_id}' has no value '{digest}', or no longer. Use a reference that the run shows."
+        raise NotFound(detail, code=large_values.NOT_FOUND)
+    return await large_values.load_text(conn, workspace_id, digest)
 
 
 async def get_runs(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID]) -> dict[UUID, Run]:

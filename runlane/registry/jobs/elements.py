@@ -8,25 +8,40 @@ An element's job has its position as its subject's id, and is therefore listed i
 idempotency key goes by its value instead, because a rerun may get the list in another order.
 """
 
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
 import orjson
 
+from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.registry.lifecycle.guards import is_rerun, lacks_jobs_sql
 from runlane.registry.lifecycle.new_jobs import Subject
 from runlane.registry.lifecycle.states import JobStatus, StepStatus
+from runlane.work import large_values
+from runlane.work.large_values import Holder
 from runlane.work.model import keep_floats
 from runlane_sdk._engine.arguments import get_input_key
-from runlane_sdk._engine.job_specs import FIRST_SUBJECT, NO_ELEMENT, NO_LIST, derive_key, identify_elements
-from runlane_sdk._values.snapshots import describe_elements
-from runlane_sdk._values.untyped import add_tags, as_plain_json, list_members
+from runlane_sdk._engine.job_specs import (
+    FIRST_SUBJECT,
+    NO_ELEMENT,
+    NO_LIST,
+    VALIDATED_BY,
+    derive_key,
+    identify_elements,
+)
+from runlane_sdk._values.large_values import Splitter, describe_references, is_reference
+from runlane_sdk._values.round_trip import in_stored_order
+from runlane_sdk._values.snapshots import describe_elements, find_field_snapshot
+from runlane_sdk._values.untyped import TYPE_KEY, as_plain_json, list_members, unwrap, wrap
 
 MAX_SOURCE_JOBS: Final = 200
-"""The jobs of an earlier fan-out that one chunk reads. Each can have a result of 256 KiB."""
+"""The jobs of an earlier fan-out that one chunk reads. Each can have 256 KiB of its result in its row."""
 
 _SOURCE: Final = f"""
 SELECT h.id AS run_id, s.status, s.for_each IS NOT NULL AS is_fan_out,
@@ -36,7 +51,8 @@ WHERE s.workspace_id = $1 AND s.run_id = $2 AND s.step_id = $3
 """
 
 _INPUT_FIELD: Final = """
-SELECT coalesce(validation -> 'values', input) -> $3::text FROM job_histories
+SELECT coalesce(validation -> 'values', input) -> $3::text, validation ->> 'snapshot', validation ->> 'by'
+FROM job_histories
 WHERE workspace_id = $1 AND id = $2
 """
 
@@ -52,10 +68,27 @@ WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND subject_id > $4 AND
 ORDER BY subject_id LIMIT $5
 """
 
+# Version 0.3.0 identified an element without annotation by JSON that had type tags. A rerun keeps those
+# names, from which its idempotency keys derive, even if it gets the list anew.
+_TAGGED_ELEMENTS: Final = f"""
+SELECT j.spec -> 'element', j.spec ->> 'identity' FROM job_histories h, jobs j
+WHERE h.workspace_id = $1 AND h.id = $2 AND j.run_id = ANY (h.earlier_runs) AND j.step_id = $3
+  AND j.spec ? 'identity' AND strpos(j.spec ->> 'element', '"{TYPE_KEY}"') > 0
+"""
+
 MAX_NAME_CHARS: Final = 80
 _MAX_LOADED_CHARS: Final = 2_000
 
 _NO_RECORDS: Final = dict.fromkeys(("target_id", "asset_id", "service_id", "network_id"))
+
+
+@dataclass(frozen=True, slots=True)
+class _List:
+    """The elements of a fan-out, their stored snapshot, and what each job's spec gets besides."""
+
+    elements: list[Any]
+    snapshot: str | None
+    extra: Mapping[str, object] = field(default_factory=dict)
 
 
 async def fetch_elements(conn: Connection, step: Record, limit: int) -> tuple[list[Subject], bool]:
@@ -65,9 +98,15 @@ async def fetch_elements(conn: Connection, step: Record, limit: int) -> tuple[li
     """
     name, after = step["for_each"], step["admit_cursor"] or UUID(int=0)
     if key := get_input_key(name):
-        given = await conn.fetchval(_INPUT_FIELD, step["workspace_id"], step["run_id"], key)
+        ((given, snapshot, by),) = await conn.fetch(_INPUT_FIELD, step["workspace_id"], step["run_id"], key)
+        extra = {}
+        if is_reference(given):  # Each element gets its snapshot, so that its job need not load the list.
+            extra = {VALIDATED_BY: by}
+            snapshot = find_field_snapshot(snapshot, key)
+        given = await large_values.load(conn, step["workspace_id"], given)
         if isinstance(given, list):
-            return _build_chunk(add_tags(given), None, after, limit)
+            elements = list_members(wrap(given)) or []
+            return await _fetch_chunk(conn, step, _List(elements, snapshot if extra else None, extra), limit)
         error = f"`for_each` needs a list, but the input {key!r} is none. Start a run with a list."
         return [build_subject(FIRST_SUBJECT, reason=NO_LIST, error=error)], True
     (source,) = await conn.fetch(_SOURCE, step["workspace_id"], step["run_id"], name)
@@ -90,30 +129,64 @@ async def fetch_elements(conn: Connection, step: Record, limit: int) -> tuple[li
         return subjects, len(jobs) < MAX_SOURCE_JOBS
     if not jobs or jobs[0]["status"] != JobStatus.COMPLETED:
         return [build_subject(FIRST_SUBJECT, **missing)], True
-    if (elements := list_members(result := jobs[0]["result"])) is None:
+    result = await large_values.load(conn, step["workspace_id"], jobs[0]["result"])
+    if (members := list_members(result)) is None:
         error = (
-            f"`for_each` needs a list, but step {name!r} returned {type(result).__name__}. Correct its "
-            f"task, and use `runlane run rerun --from {name}`."
+            f"`for_each` needs a list, but step {name!r} returned {type(unwrap(result)).__name__}. "
+            f"Correct its task, and use `runlane run rerun --from {name}`."
         )
         return [build_subject(FIRST_SUBJECT, reason=NO_LIST, error=error)], True
-    return _build_chunk(elements, jobs[0]["snapshot"], after, limit)
+    return await _fetch_chunk(conn, step, _List(members, jobs[0]["snapshot"]), limit)
 
 
 def _describe_result(job: Record) -> dict[str, object]:
     return {"element": job["result"]} | ({"snapshot": job["snapshot"]} if job["snapshot"] else {})
 
 
-def _build_chunk(
-    elements: list[Any], snapshot: str | None, after: UUID, limit: int
+async def _fetch_chunk(
+    conn: Connection, step: Record, source: _List, limit: int
 ) -> tuple[list[Subject], bool]:
-    end = min(after.int + limit, len(elements))
-    identities = identify_elements(map(encode_json, elements[:end]))
-    specs = describe_elements(elements, snapshot)
-    subjects = [
-        build_subject(UUID(int=at + 1), position=at + 1, identity=identities[at], **specs[at])
-        for at in range(after.int, end)
-    ]
-    return subjects, end == len(elements)
+    """Return the subjects of the next elements, and store those that are large."""
+    workspace_id = step["workspace_id"]
+    start = step["admit_cursor"].int if step["admit_cursor"] else 0
+    end = min(start + limit, len(source.elements))
+    source = replace(source, snapshot=await large_values.load_snapshot(conn, workspace_id, source.snapshot))
+    tagged = await conn.fetch(_TAGGED_ELEMENTS, workspace_id, step["run_id"], step["step_id"])
+    splitter = Splitter()
+    build = partial(_build_subjects, source, range(start, end), _map_earlier_digests(tagged), splitter)
+    subjects = await run_in_thread(workspace_id, build, size_chars=len(source.elements))
+    await large_values.store(conn, Holder(workspace_id, step["run_id"]), splitter.texts)
+    return subjects, end == len(source.elements)
+
+
+def _map_earlier_digests(tagged: Sequence[Record]) -> dict[str, str]:
+    """Return the first part of the identity of each element with tags, by the one that it would have now."""
+    digests = {}
+    for element, identity in tagged:
+        with suppress(ValueError):
+            (current,) = identify_elements([encode_json(in_stored_order(as_plain_json(element)))])
+            digests[current.partition("/")[0]] = identity.partition("/")[0]
+    return digests
+
+
+def _build_subjects(
+    source: _List, places: range, earlier_digests: Mapping[str, str], splitter: Splitter
+) -> list[Subject]:
+    identities = identify_elements(map(_encode_element, source.elements[: places.stop]))
+    specs = describe_elements(source.elements, source.snapshot)
+    subjects = []
+    for at in places:
+        digest, _, number = identities[at].partition("/")
+        spec = {"element": splitter.split(specs[at]["element"]), **source.extra}
+        if "snapshot" in specs[at]:
+            spec["snapshot"] = splitter.split_snapshot(specs[at]["snapshot"])
+        identity = f"{earlier_digests.get(digest, digest)}/{number}"
+        subjects.append(build_subject(UUID(int=at + 1), position=at + 1, identity=identity, **spec))
+    return subjects
+
+
+def _encode_element(element: object) -> str:
+    return encode_json(unwrap(element))
 
 
 def derive_job_key(seed: UUID, job: Record) -> str:
@@ -154,6 +227,6 @@ def name_element(element: object, position: int | None) -> str | None:
         element = as_plain_json(element)
     if element is None or element == "":
         return f"element {position}" if position else None
-    masked = scrub(element)
+    masked = scrub(describe_references(element))
     text = " ".join((masked if isinstance(masked, str) else encode_json(masked)).split())
     return text if len(text) <= MAX_NAME_CHARS else f"{text[: MAX_NAME_CHARS - 1]}…"

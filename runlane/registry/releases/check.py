@@ -22,9 +22,9 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.compatibility.step_fit import Code, RunData, RunFit, get_task_name
-from runlane.registry.compatibility.stored_runs import CodeLoader
+from runlane.registry.compatibility.stored_runs import CodeLoader, has_large_values
 from runlane.registry.releases import stored
-from runlane.registry.releases.model import Release, declare
+from runlane.registry.releases.model import Release, declare, require_plain_data
 from runlane.work.declared_types import Misfit, Reader
 from runlane.work.release_tasks import load_versions
 from runlane.work.states import WorkStatus
@@ -168,6 +168,7 @@ async def check_candidate(conn: Connection, workspace_id: UUID, candidate: Candi
         )
         raise Conflict(detail, code="release.other_application")
     saved = await stored.load_saved_workflows(conn, workspace_id, application)
+    require_plain_data(candidate.workflows, loaded, saved)
     release = Release(workspace_id, "", application, "", [], saved).including(candidate.modules, loaded)
     now = datetime.now(UTC)
     code = Code(
@@ -237,7 +238,11 @@ class _Check:
         for start in range(0, len(runs), _BATCH_SIZE):
             has_ended = {row[0]: row[1] for row in runs[start : start + _BATCH_SIZE]}
             batch = await self._loader.load_runs(list(has_ended))
+            large = {run_id: batch.pop(run_id) for run_id in list(batch) if has_large_values(batch[run_id])}
             await run_in_thread(workspace_id, partial(self._judge_runs, batch, has_ended))
+            for run_id, run in large.items():  # Only one of them is in memory at a time.
+                loaded = {run_id: await self._loader.expand(run)}
+                await run_in_thread(workspace_id, partial(self._judge_runs, loaded, has_ended))
         for status in (WorkStatus.RUNNABLE, WorkStatus.PENDING):
             after = UUID(int=0)
             while calls := await conn.fetch(_CALLS, workspace_id, status, after, names):

@@ -4,12 +4,13 @@ Source: `docs/adr/0058-store-one-current-release-per-application.md`.
 """
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Self, TypedDict
 from uuid import UUID
 
+from runlane.core.errors import Invalid
 from runlane.work.registry import encode_canonical
 from runlane_sdk._transport.protocol import WorkflowSpec
 
@@ -26,8 +27,21 @@ class Declaration(TypedDict):
 
 
 def declare(application: str, modules: Sequence[str], spec: WorkflowSpec) -> Declaration:
-    digest = hashlib.sha256(encode_canonical([application, dict(spec)]).encode()).hexdigest()[:32]
-    return Declaration(application=application, modules=sorted(modules), spec=dict(spec), digest=digest)
+    fields = {name: value for name, value in spec if name != "refusals"}
+    digest = hashlib.sha256(encode_canonical([application, fields]).encode()).hexdigest()[:32]
+    return Declaration(application=application, modules=sorted(modules), spec=fields, digest=digest)
+
+
+def require_plain_data(
+    specs: Iterable[WorkflowSpec], loaded: Mapping[str, Declaration], saved: Mapping[str, Declaration]
+) -> None:
+    """Raise `Invalid` if a `loaded` workflow has `refusals`, unless it is already deployed like that."""
+    for spec in specs:
+        name = spec.definition["name"]
+        is_deployed = name in saved and name in loaded and saved[name]["digest"] == loaded[name]["digest"]
+        if spec.refusals and name in loaded and not is_deployed:
+            detail = f"Workflow {name} cannot be registered. {spec.refusals[0]:.1000}"
+            raise Invalid(detail, code="kind.application")
 
 
 @dataclass(frozen=True, slots=True)

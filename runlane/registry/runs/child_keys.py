@@ -154,7 +154,7 @@ async def load_latest(
     found = KeyedRun(
         run.id,
         key,
-        has_same_input=not has_other_input(row, definition, values),
+        has_same_input=not await has_other_input(conn, row, definition, values),
         failure=failure,
         compensation=compensation,
         lacks_result=needs_result and run.jobs_pruned_at is not None,

@@ -9,7 +9,7 @@ Source: `docs/concepts/workflows.md`, "Children".
 
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Final
+from typing import Final, cast
 from uuid import UUID
 
 from sqlalchemy import select
@@ -36,9 +36,10 @@ from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.limits import TOO_MANY_OPEN
 from runlane.registry.lifecycle.run_links import IS_LAST
 from runlane.registry.lifecycle.states import JobStatus
-from runlane.registry.runs import cancel, child_keys, rerun, start
-from runlane.registry.runs.lookups import LockedRun, find_writer, lock_run, read_result
+from runlane.registry.runs import cancel, child_keys, input_validation, rerun, start
+from runlane.registry.runs.lookups import LockedRun, find_writer, load_input, lock_run, read_result
 from runlane.registry.runs.start import KeyTaken, RunLinks
+from runlane.work import large_values
 from runlane.work.declared_types import Misfit, Reader
 from runlane_sdk._engine import linked_runs
 from runlane_sdk._engine.arguments import INPUT, get_input_key
@@ -46,7 +47,7 @@ from runlane_sdk._engine.child_keys import KeyUse, describe_expired_wait
 from runlane_sdk._engine.definitions.children import MAX_DEPTH
 from runlane_sdk._engine.definitions.control_options import ChildOptions
 from runlane_sdk._engine.input_types import InputValidation
-from runlane_sdk._engine.job_specs import derive_seed
+from runlane_sdk._engine.job_specs import VALIDATED_BY, derive_seed
 from runlane_sdk._engine.linked_runs import PassedInput
 from runlane_sdk._engine.run_keys import digest_input
 from runlane_sdk._engine.run_state import RunState
@@ -204,6 +205,7 @@ class _Starter:
         self._step = step
         self._options = options
         self._workflows: dict[str | None, ResolvedDefinition] = {}  # By release.
+        self._parent_input: PassedInput | None = None
 
     async def find_earlier_jobs(self, jobs: list[Record]) -> dict[str, Record]:
         """Return, by element, the jobs whose children a rerun keeps or resumes."""
@@ -244,6 +246,8 @@ class _Starter:
         """Start or resume a job's child and return it, or end the job with the result of an earlier one."""
         stored = await self._read_input(job)
         found, given = await self._select_workflow(job, stored)
+        values = await start.check_large_input(self._parent.workspace_id, found.definition, given.values)
+        given = replace(given, values=cast("dict[str, object]", values))
         # A child that replaces an earlier one does other work, or repeats what has been compensated.
         seed = (earlier and earlier["key_seed"]) or self._seed
         links = RunLinks(
@@ -300,18 +304,28 @@ class _Starter:
         is_typed = self._options.is_typed
         if source is None:
             return PassedInput({}, InputValidation())
+        spec = job["spec"]
+        is_input = source == INPUT or get_input_key(source)
         with raising_invalid():
-            if source == INPUT or get_input_key(source):
-                stored = select(job_histories.c.validation).filter_by(id=parent.id)
-                validation = InputValidation(**await query.fetch_value(self._conn, stored) or {})
+            if is_input and VALIDATED_BY not in spec:
                 index = job["subject_id"].int - 1 if self._step.for_each else None
-                return PassedInput(parent.input, validation).select(source, index, is_typed=is_typed)
-            if self._step.for_each:
-                spec = job["spec"]
-                return PassedInput.from_result(spec["element"], spec.get("snapshot"), is_typed=is_typed)
-            return PassedInput.from_result(
-                *await read_result(self._conn, parent.id, source), is_typed=is_typed
-            )
+                return (await self._load_parent_input()).select(source, index, is_typed=is_typed)
+            if not self._step.for_each:
+                return PassedInput.from_result(
+                    *await read_result(self._conn, parent, source), is_typed=is_typed
+                )
+            element = await large_values.load(self._conn, parent.workspace_id, spec["element"])
+            snapshot = await large_values.load_snapshot(self._conn, parent.workspace_id, spec.get("snapshot"))
+            if is_input:
+                return PassedInput.from_part(element, snapshot, spec[VALIDATED_BY], is_typed=is_typed)
+            return PassedInput.from_result(element, snapshot, is_typed=is_typed)
+
+    async def _load_parent_input(self) -> PassedInput:
+        parent = self._parent
+        if self._parent_input is None:
+            validation = await input_validation.load(self._conn, parent.workspace_id, parent.id)
+            self._parent_input = PassedInput(await load_input(self._conn, parent), validation)
+        return self._parent_input
 
     async def _select_workflow(
         self, job: Record, given: PassedInput

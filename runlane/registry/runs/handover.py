@@ -30,14 +30,17 @@ from runlane.registry.lifecycle import run_links
 from runlane.registry.lifecycle.guards import COMPLETED
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs import cancel, sent_values
-from runlane.registry.runs.lookups import LockedRun, lock_run
+from runlane.registry.runs.lookups import LockedRun, load_input, lock_run
 from runlane.registry.runs.run_states import load_steps
+from runlane.work import large_values
 from runlane.work.declared_types import Misfit, Reader
+from runlane.work.large_values import Holder
 from runlane_sdk._engine.arguments import get_input_key
 from runlane_sdk._engine.handovers import NO_FIT, PastWork, plan_handover
 from runlane_sdk._engine.reruns import EndedRun, Rerun, RerunRequest, decide_handover
 from runlane_sdk._engine.run_state import StopRequest
 from runlane_sdk._engine.step_graph import Step, WorkflowTool, can_complete, list_undone
+from runlane_sdk._values.large_values import MAX_INLINE_INPUT_BYTES, Splitter
 
 # An approval counts by its latest decision, in this run or in one that it repeats.
 _PAST_WORK: Final = f"""
@@ -158,7 +161,8 @@ async def _fit_values(
 ) -> LockedRun:
     """Return the run with the target's definition, or raise `run.no_fit` if its values do not fit that."""
     loader = CodeLoader(conn, run.workspace_id)
-    stored = (await loader.load_runs([run.id]))[run.id]
+    stored = await loader.expand((await loader.load_runs([run.id]))[run.id])
+    run = replace(run, input=await load_input(conn, run))
     code = await loader.load(target.release)
     document = _keep_options(target.definition.as_json(), run.definition, repeated)
     undone = list_undone(steps)
@@ -194,9 +198,16 @@ async def _fit_values(
         definition_id=target.definition_id,
         definition_version=target.version,
         release=target.release,
-        input=values,
+        input=await _store_input(conn, run, values),
         added_defaults=added,
     )
+
+
+async def _store_input(conn: Connection, run: LockedRun, values: dict[str, object]) -> dict[str, object]:
+    splitter = Splitter(MAX_INLINE_INPUT_BYTES)
+    stored = splitter.split_input(values)
+    await large_values.store(conn, Holder(run.workspace_id, run.id), splitter.texts)
+    return stored
 
 
 _REMEDY: Final = "Deploy code that can read it, or go on with a worker of the run's own release."

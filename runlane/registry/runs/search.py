@@ -14,6 +14,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, in_hashed
 from runlane.db.tables import job_histories, run_search_texts
+from runlane_sdk._values.large_values import describe_references, replace_references
 
 MAX_SUMMARY_CHARS: Final = 150
 MAX_LISTED_MATCHES: Final = 10_000
@@ -40,9 +41,10 @@ class SearchPlan:
 
 
 def redact_input(values: Mapping[str, object]) -> object:
-    """Return the input without its credentials, or None if it has none."""
-    result = scrub_with_paths(values)
-    return result.value if result.dropped or result.masked else None
+    """Return a stored input without its credentials and references, or None if it has neither."""
+    searchable = replace_references(values, lambda *_: None)
+    result = scrub_with_paths(searchable)
+    return result.value if result.dropped or result.masked or searchable != values else None
 
 
 async def find_matches(
@@ -160,7 +162,7 @@ def summarize_input(values: Mapping[str, object]) -> str | None:
 
     IDs come first and lists last. A summary that is cut ends with `…`.
     """
-    fields = sorted(_flatten(scrub(values)), key=lambda each: _rank(*each))
+    fields = sorted(_flatten(scrub(describe_references(values))), key=lambda each: _rank(*each))
     text = " ".join(", ".join(f"{name}: {_format(value)}" for name, value in fields).split())
     return text[: MAX_SUMMARY_CHARS - 1] + "…" if len(text) > MAX_SUMMARY_CHARS else text or None
 

@@ -10,6 +10,7 @@ Source: `docs/guides/workflows/repeat.md`, "Send values to a chain".
 
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -31,13 +32,16 @@ from runlane.registry.compatibility.step_fit import read_unread_value
 from runlane.registry.definitions.model import Definition
 from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
 from runlane.registry.runs.lookups import LockedRun
+from runlane.work import large_values
 from runlane.work.declared_types import Misfit
+from runlane.work.large_values import Holder
 from runlane.work.model import keep_floats
 from runlane_sdk._engine.advancement import ValueUndo
 from runlane_sdk._engine.linked_runs import MAX_UNREAD_VALUES, describe_full_queue, describe_other_value
 from runlane_sdk._engine.unread_values import describe_unread
 from runlane_sdk._values.json_schemas import list_schema_errors
-from runlane_sdk._values.untyped import add_tags, as_plain_json
+from runlane_sdk._values.large_values import Splitter
+from runlane_sdk._values.untyped import as_plain_json, wrap
 
 _ORDERS: Final[Orders] = {"created_at": (sent_values.c.id,)}
 _VALUE: Final = literal_column(without_snapshot_sql("sent_values.value"), JSONB)
@@ -48,7 +52,7 @@ WHERE workspace_id = $1 AND chain_id = $2 AND step_id = $3 AND key = $4
 """
 _INSERT: Final = """
 INSERT INTO sent_values (workspace_id, chain_id, step_id, key, value, sent_by, run_key, start_request, run_id)
-VALUES ($1, $2, $3, $4, $5::text::jsonb, $6, $7, $8::text::jsonb, $9)
+VALUES ($1, $2, $3, $4, $5::text::jsonb, $6, $7, $8::text::jsonb, $9) RETURNING id
 """
 _GIVE_TO_UNDO: Final = """
 UPDATE sent_values SET run_id = $1, undo_id = $3, start_request = NULL
@@ -113,11 +117,14 @@ async def has_key(conn: Connection, run: LockedRun, step_id: str, key: str, text
     return bool(is_same)
 
 
-async def add(conn: Connection, run: LockedRun, message: Message) -> None:
-    """Queue a value, or raise `step.queue_full`. If the run does not repeat, only record it as received."""
+async def add(conn: Connection, run: LockedRun, message: Message) -> UUID:
+    """Queue a value and return its ID, or raise `step.queue_full`.
+
+    If the run does not repeat, only record the value as received.
+    """
     if (await count_unread(conn, run.workspace_id, run.id)).get(message.step_id, 0) >= MAX_UNREAD_VALUES:
         raise Conflict(describe_full_queue(message.step_id), code="step.queue_full")
-    await conn.execute(
+    message_id: UUID = await conn.fetchval(
         _INSERT,
         run.workspace_id,
         run.chain_id or run.id,
@@ -129,6 +136,7 @@ async def add(conn: Connection, run: LockedRun, message: Message) -> None:
         message.start_request,
         None if run.chain_id else run.id,
     )
+    return message_id
 
 
 async def pass_to_undo(conn: Connection, run_id: UUID, chain_id: UUID, undo: ValueUndo) -> None:
@@ -201,18 +209,20 @@ async def fit_unread(conn: Connection, run: LockedRun, definition: Definition) -
     statement = select(*columns, _VALUE).where(_is_unread(run.workspace_id, run.id))
     rows = await query.fetch_records(conn, statement.order_by(sent_values.c.id))
 
-    def list_changes() -> list[tuple[UUID, str]]:
-        changes = []
-        for value_id, step_id, key, value in rows:
-            try:
-                fitted = read_unread_value(value, step_id, own, new)
-            except Misfit as misfit:
-                detail = f"The new version cannot receive the unread value {key!r} of step '{step_id}'."
-                raise Invalid(f"{detail} {misfit}", code="step.value") from None
-            schema = new[step_id].get("config", {}).get("schema", {})
-            if list_schema_errors(schema, as_plain_json(value), "value"):
-                changes.append((value_id, keep_floats(encode_json(add_tags(fitted)))))
-        return changes
+    def fit(step_id: str, key: str, value: object, splitter: Splitter) -> str | None:
+        try:
+            fitted = read_unread_value(value, step_id, own, new)
+        except Misfit as misfit:
+            detail = f"The new version cannot receive the unread value {key!r} of step '{step_id}'."
+            raise Invalid(f"{detail} {misfit}", code="step.value") from None
+        schema = new[step_id].get("config", {}).get("schema", {})
+        if not list_schema_errors(schema, as_plain_json(value), "value"):
+            return None
+        return keep_floats(encode_json(splitter.split(wrap(fitted))))
 
-    if changes := await run_in_thread(run.workspace_id, list_changes):
-        await conn.executemany(_REPLACE, changes)
+    for value_id, step_id, key, stored in rows:
+        value = await large_values.load(conn, run.workspace_id, stored)
+        splitter = Splitter()
+        if text := await run_in_thread(run.workspace_id, partial(fit, step_id, key, value, splitter)):
+            await large_values.store(conn, Holder(run.workspace_id, value_id), splitter.texts)
+            await conn.execute(_REPLACE, value_id, text)

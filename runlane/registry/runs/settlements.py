@@ -33,6 +33,8 @@ from runlane.registry.runs.lookups import LockedRun, is_step, lock_run, lock_ste
 from runlane.registry.runs.received_values import encode_value
 from runlane.registry.runs.rerun import CopyOptions, copy_jobs
 from runlane.registry.runs.run_states import load_state
+from runlane.work import large_values
+from runlane.work.large_values import Holder
 from runlane_sdk._engine.reruns import check_settlement, refuse_result, require_settleable, select_element
 from runlane_sdk._engine.step_graph import LooseEnds
 
@@ -132,7 +134,7 @@ async def settle_step(
         if outcome.took_effect:
             await _check_result(conn, run, ref, outcome.result)
         if recorded_id:
-            await conn.execute(_CORRECT, recorded_id, encode_value(ref, outcome.result))
+            await conn.execute(_CORRECT, recorded_id, await _store_result(conn, ref, outcome.result))
         else:
             await _record_outcome(conn, ref, outcome)
         await add_supplier(conn, run.id, audit.name)
@@ -218,6 +220,13 @@ async def _check_result(conn: Connection, run: LockedRun, ref: StepIdentity, res
             raise refuse_result(ref.step_id, result, str(wanted))
 
 
+async def _store_result(conn: Connection, ref: StepIdentity, result: object) -> str:
+    """Store the large parts of a recorded result, and return the JSON text for its job."""
+    encoded = await encode_value(ref, result)
+    await large_values.store(conn, Holder(ref.workspace_id, ref.run_id), encoded.large_values)
+    return encoded.text
+
+
 async def _record_outcome(conn: Connection, ref: StepIdentity, outcome: PivotOutcome) -> None:
     unknown = await conn.fetch(_UNKNOWN_JOBS, ref.workspace_id, ref.run_id, ref.step_id)
     with raising_refused():
@@ -234,5 +243,5 @@ async def _record_outcome(conn: Connection, ref: StepIdentity, outcome: PivotOut
     options = CopyOptions(job.run_id, RECORDED, await query.fetch_value(conn, generation))
     (copy_id,) = (await copy_jobs(conn, [job.id], options)).values()
     await outbox.insert(conn, [job_created_event(copy_id, job.run_id, asdict(job))])
-    await end_jobs(conn, [JobEnding(copy_id, result=encode_value(ref, outcome.result))])
+    await end_jobs(conn, [JobEnding(copy_id, result=await _store_result(conn, ref, outcome.result))])
     await conn.execute(_RESUME, ref.run_id, ref.step_id, job.run_id)

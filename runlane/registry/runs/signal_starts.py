@@ -85,7 +85,8 @@ async def send_or_start(
     if not (key := run.definition.prepare_start(run.input, run.key)[1]):
         raise Invalid(SIGNAL_NEEDS_KEY, code="run.key")
     await locks.lock(conn, f"run-signal/{workspace_id}/{key}")
-    text = received_values.encode_value(StepIdentity(workspace_id, UUID(int=0), signal.step_id), signal.value)
+    ref = StepIdentity(workspace_id, UUID(int=0), signal.step_id)
+    text = (await received_values.encode_value(ref, signal.value)).text
     if earlier := await conn.fetchrow(_EARLIER_MESSAGE, workspace_id, key, signal.key, signal.step_id, text):
         run_id, is_same = earlier
         if not is_same:

@@ -93,7 +93,8 @@ class Committer:
         self, conn: Connection, item: InFlightItem, message: SuccessMessage, statements: Collection[str]
     ) -> ReportResult:
         workspace_id = item.claimed.workspace_id
-        success = success_result(item, message, await self._kinds_of(conn, workspace_id, message.follow_ups))
+        kinds = await self._kinds_of(conn, workspace_id, message.follow_ups)
+        success = await success_result(item, message, kinds)
         (result,) = await complete_items(conn, [success])
         await record_logs(conn, [(success.ref, item.log)])
         if result.rejection or result.is_repeat:

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from runlane.core import names
 from runlane.core.errors import Invalid, RunlaneError
+from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub_excerpt
 from runlane.work.chains import Chain
 from runlane.work.kinds import AnyKind, AttemptLimits
@@ -37,6 +38,8 @@ from runlane_sdk._transport.protocol import (
     SuccessMessage,
 )
 from runlane_sdk._values.json_limits import find_unstorable
+from runlane_sdk._values.large_values import LARGE_KEY, MAX_INLINE_BYTES, Splitter
+from runlane_sdk._values.snapshots import attach_snapshot, detach_snapshot
 from runlane_sdk.errors import TransientError
 from runlane_sdk.snoozes import SnoozeLimitReached
 
@@ -128,7 +131,7 @@ class InFlightItem:
         return LeaseRenewal(self.claimed.ref, max(self.lease, min_lease), progress)
 
 
-def success_result(
+async def success_result(
     item: InFlightItem, message: SuccessMessage, kinds: Mapping[str, AnyKind]
 ) -> AttemptSuccess:
     """Convert a handler's success message to the report that is stored in the database.
@@ -137,7 +140,25 @@ def success_result(
     """
     chain = Chain.of(item.claimed.provenance)
     follow_ups = tuple(chain.pass_to(each) for each in follow_up_items(message.follow_ups, kinds))
-    return AttemptSuccess(item.claimed.ref, item.usage, follow_ups, parse_storable(message.result, "result"))
+    is_small = len(message.result) <= MAX_INLINE_BYTES // 4 and LARGE_KEY not in message.result
+    if is_small or "job" not in item.claimed.provenance:
+        return AttemptSuccess(
+            item.claimed.ref, item.usage, follow_ups, parse_storable(message.result, "result")
+        )
+    splitter = Splitter()
+    has_snapshot = "signature" in item.claimed.provenance
+    result = await run_in_thread(
+        item.claimed.workspace_id, lambda: _split_result(splitter, message.result, has_snapshot=has_snapshot)
+    )
+    return AttemptSuccess(item.claimed.ref, item.usage, follow_ups, result, splitter.texts)
+
+
+def _split_result(splitter: Splitter, text: str, *, has_snapshot: bool) -> object:
+    result = parse_storable(text, "result")
+    if not has_snapshot:
+        return splitter.split(result)
+    value, snapshot = detach_snapshot(result)
+    return attach_snapshot(splitter.split(value), splitter.split_snapshot(snapshot))
 
 
 def build_request(claimed: ClaimedItem, payload: object) -> AttemptRequest:
@@ -151,6 +172,7 @@ def build_request(claimed: ClaimedItem, payload: object) -> AttemptRequest:
         attempt=claimed.attempt,
         scheduled_at=provenance.get("scheduled_at"),
         traceparent=provenance.get("traceparent"),
+        is_step="job" in provenance,
         has_typed_element=provenance.get("has_typed_element", False),
         signature=provenance.get("signature"),
         needs_adaptation="signature" in provenance

@@ -16,6 +16,7 @@ from runlane_sdk._engine.definitions.inputs import get_defaults
 from runlane_sdk._values.annotations import build_schema, find_element_type, list_alternatives
 from runlane_sdk._values.codec import Codec
 from runlane_sdk._values.json_schemas import inline_root
+from runlane_sdk._values.large_values import LoadText, expand, expand_snapshot
 from runlane_sdk._values.round_trip import drop_derived, require_unchanged
 from runlane_sdk._values.snapshots import build_object, take_snapshot
 from runlane_sdk._values.untyped import is_json_type
@@ -34,6 +35,10 @@ class InputValidation(BaseModel, frozen=True):
     """The validated input. Until there is one, the caller's object, for `ValueType.refine`."""
     values: dict[str, Any] | None = None
     """What a worker's validators have made of the input, as the JSON values that the server then uses."""
+
+    def expand(self, load: LoadText) -> "InputValidation":
+        snapshot = expand_snapshot(self.snapshot, load)
+        return InputValidation(by=self.by, snapshot=snapshot, values=expand(self.values, load))
 
 
 def is_input_class(annotation: object) -> bool:

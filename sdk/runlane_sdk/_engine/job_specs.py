@@ -30,6 +30,9 @@ OUTCOME_UNKNOWN: Final = "outcome_unknown"
 RESULT_REUSED: Final = "result_reused"
 """The failure reason of an undo's job that did not run, because another run relies on the child's result."""
 
+VALIDATED_BY: Final = "validated_by"
+"""In the spec of an element of a large input, the `InputValidation.by` to which its `snapshot` belongs."""
+
 FIRST_SUBJECT: Final = UUID(int=1)
 """The subject of a list's first element, and of a job that stands for something missing."""
 

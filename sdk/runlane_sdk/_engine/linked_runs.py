@@ -17,7 +17,7 @@ from runlane_sdk._engine.definitions.model import Definition
 from runlane_sdk._engine.input_types import InputValidation
 from runlane_sdk._engine.step_graph import Step
 from runlane_sdk._values.snapshots import describe_elements, find_field_snapshot, is_object_snapshot
-from runlane_sdk._values.untyped import add_tags, as_plain_json
+from runlane_sdk._values.untyped import as_plain_json, wrap
 from runlane_sdk.errors import InvalidInput
 
 CALLED_OFF: Final = "called_off"
@@ -92,10 +92,16 @@ class PassedInput:
         if index is not None:
             snapshot = describe_elements(value, snapshot)[index].get("snapshot")
             value = value[index]
-        # A caller's snapshot may name only the classes of the input, so it keeps its mark.
-        given = PassedInput.from_result(add_tags(value), snapshot, is_typed=is_typed)
-        if given.validation.by:
-            return PassedInput(given.values, InputValidation(by=self.validation.by, snapshot=snapshot))
+        return PassedInput.from_part(wrap(value), snapshot, self.validation.by, is_typed=is_typed)
+
+    @classmethod
+    def from_part(cls, stored: object, snapshot: str | None, by: Any, *, is_typed: bool) -> "PassedInput":
+        """Like `from_result`, for a part of an input whose `InputValidation` has this `by`."""
+        given = cls.from_result(stored, snapshot if by else None, is_typed=is_typed)
+        if (
+            given.validation.by
+        ):  # A caller's snapshot may name only the classes of the input, so it keeps `by`.
+            return cls(given.values, InputValidation(by=by, snapshot=snapshot))
         return given
 
 

@@ -34,13 +34,14 @@ from runlane_sdk._tracing import TRACEPARENT
 from runlane_sdk._transport.failures import MAX_REQUESTED_DELAY, FailureClassification, classify
 from runlane_sdk._transport.tracebacks import MAX_TRACEBACK_LENGTH, format_traceback, truncate
 from runlane_sdk._values.codec import MAX_VALUE_BYTES
+from runlane_sdk._values.json_limits import MAX_RUN_REQUEST_BYTES
 from runlane_sdk._values.snapshots import MAX_SNAPSHOT_BYTES
+from runlane_sdk._values.untyped import MAX_WRAPPED_BYTES
 from runlane_sdk.effects import (
     MAX_AMOUNT,
     MAX_DEPENDENCIES,
     MAX_EVENT_BYTES,
     MAX_EVENTS,
-    MAX_FOLLOW_UP_BYTES,
     MAX_FOLLOW_UPS,
     MAX_KEY_LENGTH,
     MAX_RUN_STARTS,
@@ -85,6 +86,8 @@ class AttemptRequest(BaseModel):
     timeout_s: float = 0
     scheduled_at: datetime | None = None
     traceparent: str | None = None
+    is_step: bool = False
+    """Whether it belongs to a run, so that its arguments and its result can be large values."""
     has_typed_element: bool = False
     """Whether the payload has a fan-out's element, with types that its JSON lacks."""
     signature: str | None = None
@@ -138,7 +141,7 @@ class FrameDecoder:
 
 
 Text = Annotated[str, Field(max_length=MAX_KEY_LENGTH)]
-JsonText = Annotated[str, Field(max_length=MAX_VALUE_BYTES)]
+JsonText = Annotated[str, Field(max_length=MAX_WRAPPED_BYTES)]
 Ordinal = Annotated[int, Field(ge=0, lt=MAX_FOLLOW_UPS)]
 Count = Annotated[int, Field(ge=0, le=MAX_COUNT)]
 Delay = Annotated[float, Field(ge=0, le=MAX_START_DELAY.total_seconds())]
@@ -153,6 +156,8 @@ class WorkflowSpec(Payload):
     time_zone: str = "UTC"
     scope: dict[str, Any] = {}  # noqa: RUF012
     workspace: str | None = None
+    refusals: tuple[str, ...] = Field(default=(), exclude_if=lambda refusals: not refusals)
+    """Why its values cannot pass between steps. It then loads only if it is already deployed."""
 
 
 class TaskTypes(Payload):
@@ -249,7 +254,7 @@ class RunStartSpec(Payload):
     """A run that a handler has asked for. `start` is the JSON of a `RunStart`."""
 
     workflow: Annotated[str, Field(min_length=1, max_length=100)]
-    start: Annotated[str, Field(max_length=MAX_FOLLOW_UP_BYTES)]
+    start: Annotated[str, Field(max_length=MAX_RUN_REQUEST_BYTES)]
 
 
 class EventSpec(Payload):

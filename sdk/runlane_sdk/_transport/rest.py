@@ -3,11 +3,11 @@
 import json
 import os
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self, cast
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 from urllib.parse import urlsplit
 from uuid import uuid4
 
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 Json = dict[str, object]
 Query = Mapping[str, str | int | list[str]]
+
+BodyT = TypeVar("BodyT")
 
 _RETRY_DELAYS_S: Final = (0.2, 0.5, 1.0, 2.0)
 _MAX_RATE_LIMIT_WAIT_S: Final = 120
@@ -164,22 +166,36 @@ class RestClient:
         """
         if idempotent:
             options["headers"] = {"Idempotency-Key": str(uuid4()), **options.get("headers", {})}
-        delays = list(_RETRY_DELAYS_S) if idempotent or method == "GET" else []
-        while isinstance(outcome := self._attempt(method, path, options), ApiError):
-            if not outcome.retryable or outcome.status == 429 or not delays:
-                raise self._convert_error(outcome)
-            time.sleep(delays.pop(0))
-        return outcome
+        return self._request(method, path, options, _json_object, is_repeatable=idempotent or method == "GET")
 
-    def _attempt(self, method: str, path: str, options: Mapping[str, Any]) -> Json | ApiError:
+    def get_text(self, path: str) -> str:
+        """Fetch the body at `path` as text, retrying transient failures."""
+        return self._request("GET", path, {}, lambda response: response.text, is_repeatable=True)
+
+    def _request(
+        self,
+        method: str,
+        path: str,
+        options: Mapping[str, Any],
+        read: "Callable[[httpx2.Response], BodyT | None]",
+        *,
+        is_repeatable: bool,
+    ) -> BodyT:
         import httpx2
 
-        try:
-            response = self._send(method, path, **options)
-        except httpx2.TransportError as error:
-            return self._unreachable(error)
-        body = _json_object(response)
-        return body if response.is_success and body is not None else _response_error(response)
+        delays = list(_RETRY_DELAYS_S) if is_repeatable else []
+        while True:
+            try:
+                response = self._send(method, path, **options)
+            except httpx2.TransportError as failure:
+                error = self._unreachable(failure)
+            else:
+                if response.is_success and (body := read(response)) is not None:
+                    return body
+                error = _response_error(response)
+            if not error.retryable or error.status == 429 or not delays:
+                raise self._convert_error(error)
+            time.sleep(delays.pop(0))
 
     def _send(self, method: str, path: str, *, stream: bool = False, **options: Any) -> "httpx2.Response":
         """Send a request, waiting and repeating it if it is rate-limited.

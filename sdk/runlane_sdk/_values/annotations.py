@@ -5,6 +5,9 @@ import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import is_dataclass
 from datetime import datetime
+from enum import Flag
+from functools import reduce
+from operator import or_
 from types import CodeType, NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin
 
@@ -150,7 +153,19 @@ def is_instance(value: Any, annotation: Any) -> bool:
     return type(value) is annotation
 
 
-class _ClosedSchema(GenerateJsonSchema):
+class FlagSchema(GenerateJsonSchema):
+    """pydantic lists the members of an `enum.Flag` as its only values, but they can be combined."""
+
+    def enum_schema(self, schema: core_schema.EnumSchema) -> JsonSchemaValue:
+        result = super().enum_schema(schema)
+        if issubclass(schema["cls"], Flag):
+            del result["enum"]
+            result |= {"type": "integer", "minimum": 0}
+            result["maximum"] = reduce(or_, (each.value for each in schema["cls"].__members__.values()), 0)
+        return result
+
+
+class _ClosedSchema(FlagSchema):
     """A task refuses unknown fields, unless their model sets `extra`. So must the API."""
 
     def model_schema(self, schema: core_schema.ModelSchema) -> JsonSchemaValue:

@@ -14,9 +14,16 @@ from runlane_sdk.errors import InvalidInput
 
 T = TypeVar("T")
 
-MAX_VALUE_BYTES: Final = 256 * 1024  # Of a payload or result, as JSON.
+MAX_VALUE_BYTES: Final = 8 * 1024 * 1024
+"""Maximum JSON size of a run's input, a step's result, a signal and a loop's state."""
+MAX_TASK_VALUE_BYTES: Final = 256 * 1024
+"""Maximum JSON size of the arguments, and of the result, of a task that is not a step."""
 MAX_TRANSFER_BYTES: Final = 100 * 1024 * 1024
 """Maximum JSON size of one call's arguments, its result, or an attempt's writes: 16 MiB, fully escaped."""
+
+PLAIN_DATA_REMEDY: Final = (
+    "Pass an ID and load the object where it is needed, or copy its fields to a plain model or dataclass."
+)
 
 _CONFIG: Final = ConfigDict(
     ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants", hide_input_in_errors=True
@@ -34,25 +41,36 @@ def to_json(value: object, subject: str, max_bytes: int = MAX_TRANSFER_BYTES) ->
     error: for example, `payload` gives the error code `work.payload`.
     """
     try:
-        plain = to_jsonable_python(
-            value, bytes_mode="base64", by_alias=True, round_trip=True, fallback=_write_path
-        )
-        text = json.dumps(plain, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
+        text = json.dumps(to_plain(value), separators=(",", ":"), ensure_ascii=False, allow_nan=False)
         size = len(text.encode())
     except ValueError as error:
         raise InvalidInput(
             f"The {subject} cannot be converted to JSON: {error}", code=f"work.{subject}"
         ) from None
     if size > max_bytes:
-        detail = f"The {subject} has {size} bytes; the limit is {max_bytes}. Pass a reference to the data."
-        raise InvalidInput(detail, code=f"work.{subject}")
+        raise InvalidInput(describe_excess(subject, size, max_bytes), code=f"work.{subject}")
     return text
+
+
+def describe_excess(subject: str, size: int, max_bytes: int) -> str:
+    """Word the error for a value that has too many bytes, with its remedy."""
+    remedy = "Keep the data in your own storage, and pass its ID or URL."
+    if max_bytes == MAX_TASK_VALUE_BYTES:
+        remedy += " Or make the task a step of a workflow, whose values can have 8 MiB."
+    return f"The {subject} has {size:,} bytes as JSON, and the limit is {max_bytes:,}. {remedy}"
+
+
+def to_plain(value: object) -> Any:
+    """Convert any value that pydantic can serialize to JSON values, or raise `ValueError`."""
+    return to_jsonable_python(
+        value, bytes_mode="base64", by_alias=True, round_trip=True, fallback=_write_path
+    )
 
 
 def _write_path(value: object) -> str:
     """Without an annotation, pydantic writes a `Path`, but not a `PurePath`."""
     if not isinstance(value, PurePath):
-        raise ValueError(f"Unable to serialize unknown type: {type(value)}")  # noqa: TRY004
+        raise ValueError(f"{type(value).__name__} is not plain data. {PLAIN_DATA_REMEDY}")  # noqa: TRY004
     return str(value)
 
 

@@ -63,7 +63,20 @@ def _build_validator_class() -> Any:
         if parser is not None and isinstance(value, str) and not parser.isinstance_python(value):
             yield ValidationError("mismatch")
 
+    def check_choices(validator: Any, choices: Any, value: object, *, is_exclusive: bool) -> Iterator[Any]:
+        """Keep only the first error of each alternative. A long list could otherwise give millions."""
+        errors = []
+        for index, choice in enumerate(choices):
+            error = next(validator.descend(value, choice, schema_path=index), None)
+            if not (error or is_exclusive):
+                return
+            errors += [error] if error else []
+        if len(choices) - len(errors) != 1:
+            yield ValidationError("mismatch", context=errors if len(errors) == len(choices) else ())
+
     keywords = {
+        "anyOf": lambda validator, each, value, _: check_choices(validator, each, value, is_exclusive=False),
+        "oneOf": lambda validator, each, value, _: check_choices(validator, each, value, is_exclusive=True),
         "pattern": lambda _, pattern, value, _schema: check_text(compile_pattern(pattern), value),
         "format": lambda _, name, value, _schema: check_text(FORMATS.get(name), value),
         # Left to the handler, because hostile input makes the first two slow and the third rounds floats.

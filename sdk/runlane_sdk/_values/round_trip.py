@@ -36,6 +36,13 @@ def store(values: object) -> Any:
     return json.loads(as_stored(json.dumps(values)))
 
 
+def in_stored_order(plain: Any) -> Any:
+    """Return JSON values with the keys of each object in the order of `jsonb`."""
+    if isinstance(plain, dict):
+        return {key: in_stored_order(plain[key]) for key in sorted(plain, key=key_order)}
+    return [in_stored_order(each) for each in plain] if isinstance(plain, list) else plain
+
+
 def key_order(key: str) -> tuple[int, str]:
     return len(key.encode(errors="replace")), key
 

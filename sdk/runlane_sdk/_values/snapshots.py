@@ -27,9 +27,10 @@ from pydantic import BaseModel
 from pydantic_core import TzInfo
 
 from runlane_sdk._values.codec import Codec
+from runlane_sdk._values.plain_data import has_hidden_state
 from runlane_sdk.outcomes import CancelOutcome
 
-MAX_SNAPSHOT_BYTES: Final = 2 * 1024 * 1024
+MAX_SNAPSHOT_BYTES: Final = 32 * 1024 * 1024
 JSON_SCALARS: Final = (str, int, float, bool, NoneType)
 
 FindModule = Callable[[str], object]
@@ -101,6 +102,17 @@ def is_object_snapshot(snapshot: str | None) -> bool:
     return _read_fields(snapshot) is not None
 
 
+def find_object_class(snapshot: str | None, classes: Collection[Any]) -> type | None:
+    """Return which of some classes the snapshot of a model or a dataclass names, even if it has moved."""
+    with suppress(ValueError, RecursionError):
+        match json.loads(snapshot or "null"):
+            case {"$": ["model" | "dataclass", str(name), *_]}:
+                known = [each for each in classes if isinstance(each, type)]
+                namesakes = [each for each in known if each.__qualname__ == name.partition(":")[2]]
+                return next(iter([each for each in known if _name(each) == name] or namesakes), None)
+    return None
+
+
 def find_field_snapshot(snapshot: str | None, name: str) -> str | None:
     """Return the snapshot of one field, given that of its model or dataclass."""
     fields = _read_fields(snapshot) or {}
@@ -109,9 +121,18 @@ def find_field_snapshot(snapshot: str | None, name: str) -> str | None:
 
 def _read_fields(snapshot: str | None) -> dict[str, Any] | None:
     with suppress(ValueError, RecursionError):
-        match json.loads(snapshot or "null"):
-            case {"$": ["model" | "dataclass", _, dict(fields), *_]}:
-                return fields
+        parsed = json.loads(snapshot or "null")
+        return find_fields(parsed) if isinstance(parsed, dict) and _TAG in parsed else None
+    return None
+
+
+def find_fields(parsed: object) -> dict[str, Any] | None:
+    """Return the fields in the parsed snapshot of a model, a dataclass or a `dict` with text keys."""
+    match parsed:
+        case {"$": ["model" | "dataclass", _, dict(fields), *_]}:
+            return fields
+        case dict() if _TAG not in parsed:
+            return parsed
     return None
 
 
@@ -130,6 +151,10 @@ def detach_snapshot(attached: Any) -> tuple[Any, str | None]:
 
 def build_object(cls: Any, values: Mapping[str, Any]) -> Any:
     """Create a model or dataclass without its validators. A missing field gets its default."""
+    if has_hidden_state(cls) and issubclass(
+        cls, BaseModel
+    ):  # Only code from before 0.4.0 can have stored it.
+        return cls(**values)
     built = object.__new__(cls)
     if issubclass(cls, BaseModel):
         fields: dict[str, Any] = {}

@@ -4,7 +4,6 @@ A value is checked where it is written: it must fit in the database, and its typ
 """
 
 import json
-import math
 import sys
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from contextlib import suppress
@@ -16,9 +15,10 @@ from typing import Any, ClassVar, Protocol, TypeAlias
 from pydantic import BaseModel, RootModel, TypeAdapter, ValidationError
 from pydantic_core import to_jsonable_python
 
-from runlane_sdk._values.annotations import is_instance
-from runlane_sdk._values.codec import MAX_VALUE_BYTES, Codec, to_json
-from runlane_sdk._values.json_limits import MAX_DEPTH, find_unstorable, fits_int64, is_unstorable
+from runlane_sdk._values.annotations import is_instance, list_alternatives
+from runlane_sdk._values.codec import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES, Codec, to_json
+from runlane_sdk._values.json_limits import MAX_DEPTH, find_unstorable, fits_int64, is_storable_json
+from runlane_sdk._values.plain_data import describe_hidden_state, has_hidden_state
 from runlane_sdk._values.round_trip import (
     drop_derived,
     key_order,
@@ -29,13 +29,13 @@ from runlane_sdk._values.round_trip import (
     store,
 )
 from runlane_sdk._values.snapshots import (
-    JSON_SCALARS,
     MAX_SNAPSHOT_BYTES,
     FindModule,
+    find_object_class,
     restore_snapshot,
     take_snapshot,
 )
-from runlane_sdk._values.untyped import Untyped, add_tags, has_tags, remove_tags
+from runlane_sdk._values.untyped import Untyped, dump_untyped, has_type_key, wrap
 from runlane_sdk.errors import InvalidInput
 
 
@@ -96,27 +96,39 @@ class ValueType:
         if self._is_plain_json(value):
             return value, None if _has_stored_order(value) else take_snapshot(value)
         value = read_iterators(value, "result")
+        self._require_plain(value)
         try:
             exact = self._conform(value)
         except (ValidationError, InvalidInput):
             return self.dump(value, "result"), None
         if not (snapshot := take_snapshot(exact)):
             return self.dump(value, "result"), None
-        stored = self._get_readable_form(exact)
+        stored = wrap(_dump_readable(exact))
         if not self.codec.has_validators:  # A reader must not run them again.
             with suppress(ValueError):
                 if take_snapshot(self.restore(store(stored))) == snapshot:
                     return stored, None
         self._check_snapshot(exact, snapshot)
         if isinstance(exact, set | frozenset):  # A fan-out pairs the members of both forms.
-            stored = dump_plain(_quote_numbers(sorted(exact, key=repr)), "result")
+            stored = wrap(dump_plain(_quote_numbers(sorted(exact, key=repr)), "result"))
         return stored, snapshot
+
+    def _require_plain(self, result: object) -> None:
+        """Refuse the classes that the annotation does not show. Its own are judged at the deployment."""
+        classes: set[type] = {type(each) for each in list_parts(result)}
+        for cls in classes:
+            if has_hidden_state(cls) and cls not in self.codec.classes:
+                raise InvalidInput(
+                    f"The result cannot be stored. {describe_hidden_state(cls)}", code="work.result"
+                )
 
     def _is_plain_json(self, value: object) -> bool:
         """Return whether a result needs no conversion in either direction, which is true of most."""
-        if not (_is_json(value) and (self.annotation is Untyped or is_instance(value, self.annotation))):
+        if not (
+            is_storable_json(value) and (self.annotation is Untyped or is_instance(value, self.annotation))
+        ):
             return False
-        return not has_tags(to_json(value, "result", MAX_VALUE_BYTES))
+        return not has_type_key(to_json(value, "result", MAX_VALUE_BYTES))
 
     def _conform(self, value: object) -> object:
         """Give a result its declared type, such as `0` that of a `Decimal`, or a `dict` that of a model."""
@@ -127,26 +139,13 @@ class ValueType:
             require_unchanged(value, converted, "result")
         return converted
 
-    def _get_readable_form(self, value: object) -> Any:
-        """Return JSON values that a server can read, which removes their tags."""
-        try:
-            stored = self._get_usual_form(value, "result")
-        except InvalidInput:  # For example, a model writes its `bytes` as UTF-8.
-            return add_tags(dump_plain(_quote_numbers(without_serializers(value)), "result"))
-        if not has_tags(json.dumps(stored)):
-            return stored
-        if self.annotation is Untyped and not has_models(value):
-            with suppress(ValueError):
-                remove_tags(stored)
-                return stored
-        return add_tags(dump_plain(value, "result"))
-
     def _check_snapshot(self, value: object, snapshot: str) -> None:
         if len(snapshot) > MAX_SNAPSHOT_BYTES:
             detail = (
-                f"With its types, the result has {len(snapshot)} bytes; the limit is {MAX_SNAPSHOT_BYTES}."
+                f"With its types, the result has {len(snapshot):,} bytes, and the limit is "
+                f"{MAX_SNAPSHOT_BYTES:,}. Return plain dicts or lists instead of so many objects."
             )
-            raise InvalidInput(f"{detail} Pass a reference to the data.", code="work.result")
+            raise InvalidInput(detail, code="work.result")
         try:
             restored = self.restore_result(None, snapshot)
         except ValueError as error:
@@ -182,6 +181,8 @@ class ValueType:
     def dump_sent(self, value: object) -> tuple[Any, str | None]:
         """Return the JSON values of a sent value, and a snapshot for `refine` if they lose something."""
         value = read_iterators(value, "value")
+        if self._is_shadowed(value):
+            return ValueType(type(value)).dump_sent(value)[0], take_snapshot(value)
         exact = value if has_models(value) else self.convert_given(value, "value", "step.value")
         try:
             stored = self._verify(exact, dump_plain(value, "value"), "value", "step.value")
@@ -189,13 +190,34 @@ class ValueType:
             stored = self.dump(exact, "value", "step.value")
         return stored, self._find_lost_details(exact, stored)
 
+    def _is_shadowed(self, value: object) -> bool:
+        """Return whether a value's JSON would be read as an earlier member of this union."""
+        if not (has_models(value) and type(value) in list_alternatives(self.annotation)[1:]):
+            return False
+        with suppress(ValueError, InvalidInput):
+            return type(self.restore(store(dump_plain(value, "value")))) is not type(value)
+        return False
+
+    def restore_sent(self, stored: object, snapshot: str | None) -> Any:
+        """Undo `dump_sent`. The snapshot may choose the member of a union, whose validators then run."""
+        members = list_alternatives(self.annotation)
+        chosen = find_object_class(snapshot, members) if members[1:] else None
+        return self.refine((ValueType(chosen) if chosen else self).restore(stored), snapshot)
+
     def _find_lost_details(self, exact: object, stored: object) -> str | None:
         """Return the snapshot of a value, unless its JSON values restore it exactly."""
         snapshot = take_snapshot(exact)
         return None if snapshot == take_snapshot(self.restore(store(stored))) else snapshot
 
     def _get_usual_form(self, value: object, subject: str) -> Any:
-        return dump_plain(add_tags(value) if self.annotation is Untyped else value, subject)
+        if self.annotation is not Untyped:
+            return dump_plain(value, subject)
+        require_unmasked(value, to_json(value, subject, MAX_VALUE_BYTES), subject)
+        try:
+            return dump_plain(dump_untyped(value), subject, MAX_TRANSFER_BYTES)
+        except ValueError as error:
+            detail = f"The {subject} cannot be converted to JSON: {error}"
+            raise InvalidInput(detail, code=f"work.{subject}") from None
 
     def _verify(self, value: object, stored: object, subject: str, code: str) -> Any:
         if subject != "result":  # Every other value can meet a JSON Schema, which lacks these fields.
@@ -244,21 +266,12 @@ def without_serializers(value: Any) -> Any:
     return [without_serializers(each) for each in value] if isinstance(value, list | tuple) else value
 
 
-def _is_json(value: Any, depth: int = MAX_DEPTH) -> bool:
-    """Return whether a value has only JSON's own types, and the database can store it."""
-    cls = type(value)
-    if cls is str:
-        return not is_unstorable(value)
-    if cls is int:
-        return fits_int64(value)
-    if cls is dict and depth:
-        has_text_keys = set(map(type, value)) <= {str} and not is_unstorable("".join(value))
-        return has_text_keys and all(_is_json(each, depth - 1) for each in value.values())
-    if cls is list and depth:
-        return all(_is_json(each, depth - 1) for each in value)
-    if cls is float:
-        return math.isfinite(value) and (bool(value) or repr(value) != "-0.0")  # The database drops the sign.
-    return cls in JSON_SCALARS
+def _dump_readable(result: object) -> Any:
+    """Return the JSON values that the server and people see of a result that has a snapshot."""
+    try:
+        return dump_plain(result, "result")
+    except InvalidInput:  # For example, a model writes its `bytes` as UTF-8.
+        return dump_plain(_quote_numbers(without_serializers(result)), "result")
 
 
 def _quote_numbers(value: object) -> object:
@@ -301,16 +314,16 @@ def has_models(value: object) -> bool:
     return any(isinstance(each, BaseModel) or is_dataclass(each) for each in list_parts(value))
 
 
-def dump_plain(value: object, subject: str) -> Any:
+def dump_plain(value: object, subject: str, max_bytes: int = MAX_VALUE_BYTES) -> Any:
     """Convert a value to the same JSON values in every process, without checking what a reader restores.
 
     Raises:
-        InvalidInput: It has a secret, exceeds 256 KiB or cannot be stored (`work.<subject>`).
+        InvalidInput: It has a secret, exceeds `max_bytes` or cannot be stored (`work.<subject>`).
     """
-    text = to_json(value, subject, MAX_VALUE_BYTES)
+    text = to_json(value, subject, max_bytes)
     require_unmasked(value, text, subject)
     plain = json.loads(text)
-    for path, problem in () if _is_json(plain) else find_unstorable(plain, path=subject):
+    for path, problem in find_unstorable(plain, path=subject):
         detail = f"Cannot store the value of {path:.200} in the database. {problem} Encode or remove it."
         raise InvalidInput(detail, code=f"work.{subject}")
     may_have_set = "[" in (text[1:] if type(value) is list else text)

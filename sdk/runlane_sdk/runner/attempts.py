@@ -31,6 +31,8 @@ from runlane_sdk._transport.protocol import (
     frame,
 )
 from runlane_sdk._transport.rest import HANDLER_MARKER_ENV
+from runlane_sdk._values.large_values import LARGE_KEY
+from runlane_sdk._values.untyped import check_task_size
 from runlane_sdk.effects import AttemptEffects
 from runlane_sdk.errors import InvalidInput, PermanentError, TransientError
 from runlane_sdk.handlers import NO_WORKER, CurrentItem, HandlerContext, WorkHandler, build_call, use_context
@@ -40,7 +42,14 @@ from runlane_sdk.runner import sentry
 from runlane_sdk.runner.signals import set_handler
 
 _INTERRUPT: Final = signal.SIGUSR2
-_ARGUMENT_FIELDS: Final = {"payload", "signature", "needs_adaptation", "results", "has_typed_element"}
+_ARGUMENT_FIELDS: Final = {
+    "payload",
+    "signature",
+    "needs_adaptation",
+    "results",
+    "has_typed_element",
+    "is_step",
+}
 
 
 class Channel:
@@ -111,6 +120,16 @@ class Channel:
             os.write(self._output_fd, self._mark)
 
 
+def encode_attempt_result(handler: WorkHandler[Any], request: AttemptRequest | None, value: object) -> str:
+    """Convert a return value to JSON text, or raise `InvalidInput` (`work.result`)."""
+    if request and request.signature:
+        return handler.encode_step_result(value)
+    text = handler.encode_result(value)
+    if not (request and request.is_step):
+        check_task_size(text, "result")
+    return text
+
+
 class BaseAttempt:
     """One run of a work item's handler. This class has the parts that are the same in every process."""
 
@@ -156,7 +175,9 @@ class BaseAttempt:
     @property
     def _is_plain_call(self) -> bool:
         """Whether the payload has all arguments, so that reading them needs nothing from the worker."""
-        return not (self._request.signature or self._request.results or self._request.has_typed_element)
+        request = self._request
+        has_references = request.is_step and LARGE_KEY in request.payload
+        return not (request.signature or request.results or request.has_typed_element or has_references)
 
     def _read_payload(self, handler: WorkHandler[Payload]) -> Payload:
         request = self._request
@@ -202,7 +223,7 @@ class BaseAttempt:
             yield
 
     def _encode(self, handler: WorkHandler[Any], value: object) -> str:
-        return handler.encode_step_result(value) if self._request.signature else handler.encode_result(value)
+        return encode_attempt_result(handler, self._request, value)
 
     def _exit_if_forked(self, error: BaseException | None) -> None:
         """End a fork of the handler that has returned or raised, because it must not report for the item."""

@@ -11,9 +11,10 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
+from functools import cache, partial
 from importlib import import_module
 from types import NoneType
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, get_origin
 
 from pydantic import ValidationError
 from pydantic_core import to_jsonable_python
@@ -28,13 +29,15 @@ from runlane_sdk._engine.arguments import (
     takes_element_first,
 )
 from runlane_sdk._engine.input_types import InputType, InputValidation, restore_by_type
+from runlane_sdk._engine.job_specs import VALIDATED_BY
 from runlane_sdk._engine.run_keys import format_run_key
 from runlane_sdk._engine.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WorkflowTool
 from runlane_sdk._transport.failures import classify
 from runlane_sdk._transport.protocol import UNREADABLE, WRONG_ARGUMENTS, AttemptRequest
 from runlane_sdk._values.annotations import is_instance, is_open, list_stand_ins, remove_shared_rules
 from runlane_sdk._values.codec import Codec, to_json
-from runlane_sdk._values.snapshots import JSON_SCALARS
+from runlane_sdk._values.large_values import LoadText, expand, expand_snapshot, find_references
+from runlane_sdk._values.snapshots import JSON_SCALARS, find_field_snapshot
 from runlane_sdk._values.untyped import Untyped, as_plain_json
 from runlane_sdk._values.values import ValueType, dump_plain, has_models
 from runlane_sdk._workflow_steps import INVENTORY_TYPES, dump_option, list_completed
@@ -48,6 +51,7 @@ from runlane_sdk.steps import (
     GET_JOB_RESULT,
     GET_JOB_RESULTS,
     GET_JOB_SOURCES,
+    GET_LARGE_VALUE,
     GET_STEP,
     SAVE_VALIDATION,
     Adaptation,
@@ -81,13 +85,14 @@ def read_step_payload(
         InvalidInput: An argument does not fit its parameter (`work.payload`), the run's input is not valid
             (`step.arguments`), or only another version of the code can restore a value (`work.unreadable`).
     """
+    load = cache(partial(_ask, call, GET_LARGE_VALUE))
     if not request.needs_adaptation and _takes_only_scalars(handler, request, workflow):
-        plain = json.loads(request.payload)
+        plain = expand(json.loads(request.payload), load)
         for name, ref in request.results.items():
-            plain[name] = next((as_plain_json(job.value) for job in fetch_jobs(ref, call)), None)
+            plain[name] = next((as_plain_json(job.value) for job in fetch_jobs(ref, call, load)), None)
         with suppress(InvalidInput):
             return handler.kind.parse(json.dumps(plain)), plain
-    arguments = _Arguments(handler, request, call, workflow)
+    arguments = _Arguments(handler, request, call, load, workflow)
     return arguments.read(), arguments.plain
 
 
@@ -106,16 +111,16 @@ def _takes_only_scalars(
     )
 
 
-def fetch_jobs(ref: ResultRef, call: WorkerCall) -> list[JobResult]:
+def fetch_jobs(ref: ResultRef, call: WorkerCall, load: LoadText) -> list[JobResult]:
     """Return the jobs whose results an argument takes, in the order of their elements."""
     if ref.subject_id:
-        return _ask(call, GET_JOB_RESULT, (ref.step_id, ref.subject_id))
+        return [job.expand(load) for job in _ask(call, GET_JOB_RESULT, (ref.step_id, ref.subject_id))]
     jobs = _ask(call, GET_JOB_RESULTS, (ref.step_id, None))
     while (
         ref.is_fan_out and jobs and (page := _ask(call, GET_JOB_RESULTS, (ref.step_id, jobs[-1].subject_id)))
     ):
         jobs += page
-    return [job for job in jobs if not job.is_placeholder]
+    return [job.expand(load) for job in jobs if not job.is_placeholder]
 
 
 def _ask(call: WorkerCall, function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
@@ -130,11 +135,13 @@ class _Arguments:
         handler: WorkHandler[Any],
         request: AttemptRequest,
         call: WorkerCall,
+        load: LoadText,
         workflow: Workflow[Any] | None,
     ) -> None:
         self._restored: dict[str, object] = {}
         self._handler = handler
         self._call = call
+        self._load = load
         self._job = _ask(call, GET_JOB_SOURCES, request.id)
         self._adapted: Mapping[str, Any] = {}
         if request.needs_adaptation:
@@ -143,14 +150,14 @@ class _Arguments:
             self._job = _adapt_sources(self._job, adaptation)
             request = _bind_again(request, self._job)
         self._request = request
-        self.plain: dict[str, Any] = json.loads(request.payload)
+        self.plain: dict[str, Any] = expand(json.loads(request.payload), load)
         self._steps = self._job.definition["jobs"]
         self._step = self._steps[self._job.step_id]
         self._parameters = handler.parameters if isinstance(handler, Task) else {}
         self._workflow = workflow or (
             DECLARED.get(self._job.definition["name"]) if request.signature else None
         )
-        self._input = self._workflow and _Input(self._workflow.input, self._job, call, request)
+        self._input = self._workflow and _Input(self._workflow.input, self._job, call, load, request)
 
     def read(self) -> Payload:
         if self._input:
@@ -219,7 +226,7 @@ class _Arguments:
         return bool(self._request.signature and _MORE_THAN_JSON.search(json.dumps(schema)))
 
     def _fetch_jobs(self, ref: ResultRef) -> list[JobResult]:
-        jobs = fetch_jobs(ref, self._call)
+        jobs = fetch_jobs(ref, self._call, self._load)
         for index, job in enumerate(jobs if self._adapted else ()):
             if (key := name_result(ref.step_id, job.subject_id)) in self._adapted:
                 jobs[index] = job.model_copy(update={"value": self._adapted[key]})
@@ -259,7 +266,10 @@ class _Arguments:
         step = self._steps[step_id]
         # One of a child's tasks has written its result.
         if not ("signature" in step or step["run"] == WorkflowTool.CHILD):
-            return writer.refine(writer.restore(stored), snapshot)  # Any caller can send a value.
+            # Any caller can send a value, so its snapshot is not trusted.
+            if step["run"] == WorkflowTool.RECEIVE and writer.annotation is not Untyped:
+                return ValueType(writer.annotation).restore_sent(as_plain_json(stored), snapshot)
+            return writer.refine(writer.restore(stored), snapshot)
         if self._request.needs_adaptation:
             return _restore_unchanged(writer, stored, snapshot)
         value = writer.restore_result(stored, snapshot, import_module)
@@ -309,7 +319,7 @@ class _Arguments:
             if self._request.signature:
                 self._offer(name, INVENTORY_TYPES[source].model_validate(self.plain[name]), Any)
         elif key := get_input_key(source):
-            self._read_input(name, key, self._job.subject_id.int - 1)
+            self._read_input(name, key, spec)
         else:
             try:
                 writer = self._find_writer(source)
@@ -318,9 +328,9 @@ class _Arguments:
                 self._require_annotation(name, f"step {source!r}")
 
     def _restore_element(self, writer: ValueType, source: str, spec: Mapping[str, Any]) -> Any:
-        stored = spec["element"]
+        stored = expand(spec["element"], self._load)
         if spec.get("snapshot") or self._steps[source].get("for_each") or writer.annotation is Untyped:
-            return self._restore(writer, source, stored, spec.get("snapshot"))
+            return self._restore(writer, source, stored, expand_snapshot(spec.get("snapshot"), self._load))
         with suppress(ValueError):
             (element,) = self._restore(writer, source, [stored], None)
             return element
@@ -330,12 +340,12 @@ class _Arguments:
             self._job.subject_id.int - 1
         ]
 
-    def _read_input(self, name: str, key: str | None, index: int | None = None) -> None:
-        """Restore the input, its field `key`, or the element of that field at `index`."""
+    def _read_input(self, name: str, key: str | None, spec: Mapping[str, Any] | None = None) -> None:
+        """Restore the input, its field `key`, or the element of that field that a job's `spec` is for."""
         if self._input and key is None:
             self._offer(name, self._input.get_whole(), Any)
         elif self._input and key and (field := self._input.type.find_name(key)):
-            value = self._input.get_field(field) if index is None else self._input.get_element(field, index)
+            value = self._input.get_field(field) if spec is None else self._input.get_element(field, spec)
             wanted = remove_shared_rules(self._get_annotation(name), self._input.type.get_annotation(field))
             # pydantic does not validate the default of `note: str = None` either.
             is_left_out = value is None and self._input.type.is_default(key, None)
@@ -451,23 +461,44 @@ class _Input:
 
     The first step validates it and stores the outcome for the others. Asking again could give another value,
     or refuse what the run itself has caused, such as a name that is now taken.
+
+    Of a large input that needs no more validation, a step loads only the fields or the element that it takes.
     """
 
     def __init__(
-        self, input_type: InputType, job: JobSources, call: WorkerCall, request: AttemptRequest
+        self,
+        input_type: InputType,
+        job: JobSources,
+        call: WorkerCall,
+        load: LoadText,
+        request: AttemptRequest,
     ) -> None:
         self.type = input_type
         self._job = job
         self._call = call
+        self._load = load
         self._item_id = request.id
         self._is_adapted = request.needs_adaptation
         self._validation = job.validation or InputValidation()
         self._is_same_version = job.definition.get("input_schema", {}) == input_type.schema
         self._outcome: Any = None
         """The validated input, or the exception with which a validator has refused it."""
+        is_large = any(find_references([job.input, self._validation.values]))
+        self._can_load_parts = is_large and self._is_same_version
+        self._is_loaded = False
 
     def load(self) -> None:
         """Restore or validate the input. Raise `InvalidInput` if it is invalid, so the step must not run."""
+        is_valid = self._validation.by or self.type.is_plain_json
+        if not (self._can_load_parts and is_valid):
+            self._load_whole()
+
+    def _load_whole(self) -> None:
+        if self._is_loaded:
+            return
+        self._is_loaded = True
+        self._job = self._job.model_copy(update={"input": expand(self._job.input, self._load)})
+        self._validation = self._validation.expand(self._load)
         if self._restore_snapshot():
             return
         self._validate()
@@ -477,14 +508,17 @@ class _Input:
             return
         if isinstance(error := self._outcome, Exception):
             # A step that runs beside this one may have accepted the input, and then outdated a validator.
-            self._validation = _ask(self._call, GET_JOB_SOURCES, self._item_id).validation or self._validation
+            if latest := _ask(self._call, GET_JOB_SOURCES, self._item_id).validation:
+                self._validation = latest.expand(self._load)
             if self._job.validation and not self._is_accepted() and self._is_refusal(error):
                 self._refuse(error)
-        elif self.type.codec.has_validators:
+        elif self._can_load_parts and not (self.type.codec.has_validators or self._validation.snapshot):
+            _ask(self._call, SAVE_VALIDATION, InputValidation(by="worker"))  # Other jobs need not load it.
+        elif self._can_load_parts or self.type.codec.has_validators:
             validated = self.type.dump_validated(self._outcome, self._job.input)
             if self._job.definition.get("reuse") and not self._is_accepted():
                 self._require_same_key(validated.values or {})
-            self._validation = _ask(self._call, SAVE_VALIDATION, validated)
+            self._validation = _ask(self._call, SAVE_VALIDATION, validated).expand(self._load)
         self._restore_snapshot()
 
     def _keep_accepted_values(self) -> None:
@@ -554,6 +588,7 @@ class _Input:
         return any(each["type"] in _RAISED_BY_VALIDATORS for each in error.errors())
 
     def get_whole(self) -> object:
+        self._load_whole()
         if isinstance(self._outcome, Exception):
             if self._is_accepted():
                 with suppress(ValueError):
@@ -571,14 +606,41 @@ class _Input:
         is_final = self._is_adapted and self._job.validation is not None and self._is_accepted()
         return bool(self._validation.values) or is_final
 
+    def _restore_part(self, name: str, stored: object, snapshot: str | None, by: str | None) -> Any:
+        """Restore a field, or a list with one of its elements. Raises `ValueError` if that needs the rest."""
+        snapshot = expand_snapshot(snapshot, self._load)
+        if snapshot and by == "caller":
+            return self.type.restore_declared(snapshot)
+        if snapshot and by == "worker":
+            return self.type.restore_result(None, snapshot, import_module)
+        if self.type.codec.has_validators or (self._validation.snapshot and not snapshot):
+            raise ValueError(name)
+        value = self.type.restore_field(name, expand(stored, self._load), is_validated=False)
+        return self.type.refine(value, snapshot)
+
     def get_field(self, name: str) -> Any:
+        if not self._is_loaded:
+            snapshot = find_field_snapshot(self._validation.snapshot, name)
+            with suppress(ValueError, KeyError):
+                stored = self._values[self.type.get_key(name)]
+                return self._restore_part(name, stored, snapshot, self._validation.by)
+        self._load_whole()
         if isinstance(self._outcome, Exception):
             key = self.type.get_key(name)
             with suppress(ValueError, KeyError):
                 return self.type.restore_field(name, self._values[key], is_validated=self._is_validated)
         return getattr(self.get_whole(), name)
 
-    def get_element(self, name: str, index: int) -> object:
+    def get_element(self, name: str, spec: Mapping[str, Any]) -> object:
+        is_list = get_origin(self.type.fields[name].annotation) is list
+        if not self._is_loaded and is_list and self.type.get_key(name) == name:
+            snapshot = spec.get("snapshot")
+            with suppress(ValueError):
+                stored = [as_plain_json(spec["element"])]
+                return self._restore_part(name, stored, snapshot and f"[{snapshot}]", spec.get(VALIDATED_BY))[
+                    0
+                ]
+        self._load_whole()
         elements = _list_in_stored_order(self.get_field(name))
         if len(elements) != len(self._values[self.type.get_key(name)]):
             detail = (
@@ -586,7 +648,7 @@ class _Input:
                 "jobs of this fan-out. Start a new run."
             )
             raise InvalidInput(detail, code=WRONG_ARGUMENTS)
-        return elements[index]
+        return elements[self._job.subject_id.int - 1]
 
     def _refuse(self, error: Exception) -> NoReturn:
         detail = f"The run's input is no valid {self.type.annotation.__name__}."

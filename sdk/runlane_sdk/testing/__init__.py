@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from contextvars import copy_context
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Unpack, get_args
 from uuid import UUID, uuid4
@@ -31,7 +32,7 @@ from runlane_sdk._values.codec import to_json
 from runlane_sdk._values.durations import parse_duration
 from runlane_sdk._values.round_trip import as_stored, store
 from runlane_sdk._values.snapshots import detach_snapshot
-from runlane_sdk._values.untyped import add_tags
+from runlane_sdk._values.untyped import check_task_size, dump_untyped
 from runlane_sdk._values.values import dump_plain
 from runlane_sdk.client import CANCEL, FIND_KEY, GET_ITEM, QUEUE_OVERRIDES, EnqueueOptions, ItemHandle
 from runlane_sdk.effects import REPEATED_DEPENDENCY, ArgsT, AttemptEffects, Function, ResultT
@@ -47,6 +48,7 @@ from runlane_sdk.handlers import (
 from runlane_sdk.hooks import attempt_hooks, run_hooks
 from runlane_sdk.kinds import Payload, WorkKind, split_defaults
 from runlane_sdk.models import Finding, Host, Run, Service, WorkItem
+from runlane_sdk.runner.attempts import encode_attempt_result
 from runlane_sdk.runner.step_payloads import read_step_payload
 from runlane_sdk.runs import ChildRef, RunHandle, StepRef, get_step_id
 from runlane_sdk.steps import GET_JOB_RESULTS, GET_STEP, JobResult, Step, StepTask
@@ -109,7 +111,7 @@ class _StubbedTask(WorkHandler[Payload]):
         self._values: dict[str, object] = {}
 
     def encode_result(self, value: object) -> str:
-        text = as_stored(super().encode_result(add_tags(value)))
+        text = as_stored(super().encode_result(dump_untyped(value)))
         self._values[text] = value
         return text
 
@@ -333,7 +335,7 @@ class InlineQueue:
             error.code = WRONG_ARGUMENTS
             raise
         item = self._add_item(handler, parsed, payload, request.attempt)
-        return self._record(handler, item, _Link(self.call, []), {}, is_step=bool(request.signature))
+        return self._record(handler, item, _Link(self.call, []), {}, request)
 
     def stub_step(
         self,
@@ -417,6 +419,7 @@ class InlineQueue:
         if len({each.id for each in after}) < len(after):
             raise InvalidInput(REPEATED_DEPENDENCY, code="work.dependency")
         payload = store(dump_plain(_parse_payload(text), "payload"))
+        check_task_size(to_json(payload, "payload"), "payload")
         item = self._add_item(kind, kind.kind.parse(json.dumps(payload)), payload, 1)
         ending: dict[str, object] = {"status": "cancelled", "reason": Skip.default_code}
         snoozes = InlineSnoozes()
@@ -461,13 +464,12 @@ class InlineQueue:
         item: CurrentItem[Any],
         link: _Link,
         options: EnqueueOptions,
-        *,
-        is_step: bool = False,
+        request: AttemptRequest | None = None,
     ) -> Any:
         """Run a handler, record its attempt if it succeeds, and return its result."""
         effects = AttemptEffects()
         context = HandlerContext(item, link, effects)
-        encode = kind.encode_step_result if is_step else kind.encode_result
+        encode = partial(encode_attempt_result, kind, request)
         success = build_success(copy_context().run(self._run, kind, context, encode), effects)
         result = json.loads(as_stored(success.result))
         self.attempts.append(
@@ -476,7 +478,7 @@ class InlineQueue:
                 item.kind,
                 self._items[item.id].payload,
                 options,
-                result=detach_snapshot(result)[0] if is_step else result,
+                result=detach_snapshot(result)[0] if request and request.signature else result,
                 usage=dict(effects.usage),
                 progress=link.progress,
                 follow_ups=[(each.kind, _parse_payload(each.payload)) for each in success.follow_ups],

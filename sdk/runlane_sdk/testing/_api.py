@@ -16,7 +16,7 @@ from runlane_sdk._engine.reruns import RerunRequest
 from runlane_sdk._engine.run_state import StopRequest
 from runlane_sdk._engine.step_graph import WorkflowTool
 from runlane_sdk._values.codec import to_json
-from runlane_sdk._values.json_limits import MAX_REQUEST_BYTES, check_complexity
+from runlane_sdk._values.json_limits import MAX_RUN_REQUEST_BYTES, check_complexity, check_value_size
 from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.testing._advance import advance_run
 from runlane_sdk.testing._children import list_open_children
@@ -31,10 +31,11 @@ from runlane_sdk.workflows import DECLARED
 
 def _check_request(body: Mapping[str, Any]) -> None:
     """Apply the limits of the API's request bodies."""
-    to_json(body, "request", MAX_REQUEST_BYTES)
+    to_json(body, "request", MAX_RUN_REQUEST_BYTES)
     try:
-        check_complexity(dict(body))
+        check_complexity(dict(body), ("input", "value", "result"))
         check_input_size((body["start"] if "signal" in body else body).get("input", {}))
+        check_value_size(body.get("signal", body).get("value"), "value")
         if (key := body.get("key")) is not None:
             check_key(key)
     except ValueError as error:

@@ -25,7 +25,7 @@ from runlane_sdk._engine.step_graph import (
     exceeds_tolerance,
 )
 from runlane_sdk._values.snapshots import describe_elements
-from runlane_sdk._values.untyped import add_tags, list_members
+from runlane_sdk._values.untyped import list_members, wrap
 from runlane_sdk.testing._chains import InlineChain
 from runlane_sdk.testing._runs import InlineRun, InlineStep, Job, JobStatus, Outcome
 from runlane_sdk.testing._states import count_jobs, list_work, load_step
@@ -83,7 +83,7 @@ def _build_jobs(run: InlineRun, step: InlineStep, list_inventory: ListInventory)
             Job(UUID(each["id"]), {"subject": each, "identity": each["id"]}) for each in list_inventory(name)
         ]
     if key := get_input_key(name):
-        return _build_element_jobs(add_tags(run.validated_input.get(key)), None)
+        return _build_element_jobs(wrap(run.validated_input.get(key)), None)
     source = run.steps[name]
     missing = {"reason": NO_ELEMENT, "error": f"Step {name!r} has no result for this job."}
     if source.definition.for_each and (source.jobs or source.status is StepStatus.COMPLETED):

@@ -23,7 +23,7 @@ from runlane_sdk._engine.step_graph import LooseEnds, StepStatus, find_loose_end
 from runlane_sdk._values.annotations import build_schema
 from runlane_sdk._values.json_schemas import list_schema_errors
 from runlane_sdk._values.round_trip import store as as_stored
-from runlane_sdk._values.untyped import add_tags
+from runlane_sdk._values.untyped import wrap
 from runlane_sdk.tasks import Task
 from runlane_sdk.testing._runs import NO_LOOSE_ENDS, InlineRun, InlineStep, Job, Outcome, RunLinks
 from runlane_sdk.testing._states import list_unknown_jobs, load_child_outcome, load_step, load_steps
@@ -162,7 +162,7 @@ def settle_step(
         )
     if took_effect:
         _check_result(run, step, result)
-        (recorded or _take_unknown_job(run, step, job_id)).end(Outcome(value=as_stored(add_tags(result))))
+        (recorded or _take_unknown_job(run, step, job_id)).end(Outcome(value=as_stored(wrap(result))))
     elif took_effect is not None:
         for job in _select_unknown_jobs(run, step, job_id):
             job.possible_effects = 0

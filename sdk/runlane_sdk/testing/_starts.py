@@ -23,7 +23,7 @@ from runlane_sdk._engine.input_types import InputValidation
 from runlane_sdk._engine.linked_runs import SIGNAL_NEEDS_KEY, describe_ended_key
 from runlane_sdk._engine.refusals import build_conflict, build_invalid
 from runlane_sdk._values.round_trip import store as as_stored
-from runlane_sdk._values.untyped import add_tags
+from runlane_sdk._values.untyped import wrap
 from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.testing._chains import InlineChain, SentValue
 from runlane_sdk.testing._child_keys import find_compensation
@@ -65,6 +65,9 @@ def _check_children(store: RunStore, definition: Definition) -> None:
     check_children(definition, known)
     for each in (definition, *known.values()):
         require_plans(list_unplanned(each, known))
+        workflow = None if each.name in store.definitions else DECLARED.get(each.name)
+        for refusal in workflow.list_refusals() if workflow else ():
+            raise InvalidInput(refusal, code="definition.invalid")
 
 
 def _resolve(store: RunStore, body: Mapping[str, Any]) -> tuple[Definition, dict[str, object], str | None]:
@@ -120,7 +123,7 @@ def send_or_start(store: RunStore, start: Mapping[str, Any], signal: Mapping[str
         raise build_invalid(SIGNAL_NEEDS_KEY, "run.key", "key")
     step_id = signal["step_id"]
     if earlier := store.messages.get((key, step_id, signal["key"])):
-        SentValue(step_id, signal["key"], as_stored(add_tags(signal["value"])), None).require_same(earlier[0])
+        SentValue(step_id, signal["key"], as_stored(wrap(signal["value"])), None).require_same(earlier[0])
         return {"run_id": earlier[1].id, "is_started": False, "changed": False}
     if holder := store.find_holder(key):
         if holder.name != definition.name:

@@ -15,6 +15,7 @@ from runlane_sdk._engine.input_types import InputValidation
 from runlane_sdk._engine.job_specs import TASK_FAILED, TASK_SKIPPED
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, Condition, StepStatus, WorkflowTool
 from runlane_sdk._transport.protocol import WRONG_ARGUMENTS, AttemptRequest, build_failure
+from runlane_sdk._values.codec import MAX_TRANSFER_BYTES
 from runlane_sdk._values.round_trip import store
 from runlane_sdk._values.snapshots import detach_snapshot
 from runlane_sdk._values.values import dump_plain
@@ -205,7 +206,7 @@ class TaskRunner:
             program.arguments.bind_job(step.id, task.job.spec, task.job.subject_id)
         )
         try:
-            payload = store(dump_plain(payload, "payload"))
+            payload = store(dump_plain(payload, "payload", MAX_TRANSFER_BYTES))
         except InvalidInput as error:
             error.code = WRONG_ARGUMENTS
             raise
@@ -215,6 +216,7 @@ class TaskRunner:
             kind=handler.kind.name,
             payload=json.dumps(payload),
             attempt=attempt,
+            is_step=True,
             signature=step.options.get("signature"),
             results=results,
         )

@@ -13,7 +13,7 @@ from runlane_sdk._engine.unread_values import require_reader
 from runlane_sdk._values.durations import parse_duration, parse_end_time
 from runlane_sdk._values.json_schemas import list_schema_errors
 from runlane_sdk._values.round_trip import store
-from runlane_sdk._values.untyped import add_tags, as_plain_json
+from runlane_sdk._values.untyped import as_plain_json, wrap
 from runlane_sdk.errors import ApiError
 from runlane_sdk.testing._chains import InlineChain, SentValue
 from runlane_sdk.testing._runs import InlineRun, InlineStep, Job, JobStatus, Outcome
@@ -126,7 +126,7 @@ def send_value(
     if errors := list_schema_errors(step.config.get("schema", {}), value, "value"):
         detail = f"The value does not fit step '{step.id}'. Correct the listed fields."
         raise ApiError(detail, status=422, code="step.value", fields=errors)
-    value = store(add_tags(value))
+    value = store(wrap(value))
     sent = SentValue(step.id, body.get("key") or "", value, snapshot, start_request)
     is_new = (
         _queue_value(runs, run, run.links.chain, sent) if run.links.chain else _give_value(run, step, sent)

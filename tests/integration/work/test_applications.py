@@ -111,7 +111,7 @@ async def test_failures_are_explained_and_keep_their_usage(runner: RunnerHarness
             ("nul", "failed", "must not contain NUL"),
             ("object", "failed", "result cannot be converted to JSON"),
             ("nan", "failed", "result cannot be converted to JSON"),
-            ("huge", "failed", "the limit is 262144"),
+            ("huge", "failed", "the limit is 262,144"),
             ("unknown_follow_up", "failed", "kind.unknown"),
             ("exit", "failed", "SystemExit: bad config"),
             ("fill_disk", "runnable", "No space left"),

@@ -16,6 +16,7 @@ PRUNED_BY = {
     "maintenance/compaction.py": "run_outcomes http_responses run_observations url_observations screenshots "
     "sent_values",
     "maintenance/thin_runs.py": "run_targets run_hosts run_triggers run_steps",
+    "work/large_values.py": "large_values large_value_holders",
     "bridge/bus/checkpoints.py": "lane_inbox",
     "bridge/bus/dead_letters.py": "dead_letters",
     "inventory/findings/silence.py": "pending_evidence",

@@ -1,6 +1,5 @@
 """The JSON form of values, and the checks that it restores them. `test_values.py` tests whole runs."""
 
-import json
 import math
 from collections import OrderedDict, deque
 from collections.abc import Callable
@@ -45,11 +44,12 @@ from runlane_sdk._values.round_trip import (
 from runlane_sdk._values.snapshots import take_snapshot
 from runlane_sdk._values.untyped import (
     Untyped,
-    add_tags,
     as_plain_json,
+    identify_argument,
     is_json_type,
     list_members,
-    remove_tags,
+    restore_untyped,
+    wrap,
 )
 from runlane_sdk._values.values import (
     ValueType,
@@ -185,8 +185,8 @@ def test_json_is_compact_and_keeps_its_characters() -> None:
     ("value", "problem"),
     [
         (math.nan, "Out of range"),
-        (Opaque(), "unknown type: .*Opaque"),
-        ("é" * 4, "has 10 bytes; the limit is 9"),
+        (Opaque(), "Opaque is not plain data. Pass an ID"),
+        ("é" * 4, "has 10 bytes as JSON, and the limit is 9"),
     ],
 )
 def test_value_without_json_is_refused(value: object, problem: str) -> None:
@@ -243,7 +243,7 @@ def test_codec_knows_whether_decoding_runs_a_users_code(annotation: object, has_
 
 
 @pytest.mark.parametrize(
-    ("value", "stored"),
+    ("value", "tags"),
     [
         ({"a": [1, None]}, {"a": [1, None]}),
         ({"a": Decimal("1.50")}, {"a": tagged("Decimal", "1.50")}),
@@ -254,17 +254,37 @@ def test_codec_knows_whether_decoding_runs_a_users_code(annotation: object, has_
         ({TAG: "date"}, tagged("dict", [[TAG, "date"]])),
     ],
 )
-def test_value_without_annotation_is_stored_with_its_types(value: object, stored: object) -> None:
-    assert json.loads(to_json(add_tags(value), "result")) == stored
-    assert take_snapshot(remove_tags(stored)) == take_snapshot(value)
-    assert ValueType(Untyped).dump(value, "payload") == stored
+def test_value_without_annotation_has_a_snapshot_and_its_old_form_stays_readable(
+    value: object, tags: object
+) -> None:
+    stored = ValueType(Untyped).dump(value, "payload")
+
+    assert stored == value or stored.keys() == {TAG, "value", "snapshot"}
+    assert sorted(map(repr, as_plain_json(stored))) == sorted(map(repr, as_plain_json(tags)))
+    assert (
+        take_snapshot(restore_untyped(stored)) == take_snapshot(restore_untyped(tags)) == take_snapshot(value)
+    )
+
+
+def test_members_of_a_wrapped_set_keep_their_types() -> None:
+    stored = ValueType(Untyped).dump({Decimal(9), Decimal(10), "a"}, "result")
+
+    assert [restore_untyped(each) for each in list_members(stored) or ()] == ["a", Decimal(10), Decimal(9)]
+
+
+def test_limit_key_of_an_argument_is_the_same_as_with_tags() -> None:
+    day = tagged("date", "2027-01-01")
+    stored = ValueType(Untyped).dump({"day": date(2027, 1, 1), "shop": "a"}, "payload")
+
+    assert identify_argument(stored, ["day"]) == identify_argument({"day": day}, ["day"]) == day
+    assert identify_argument(stored, ["shop"]) == "a"
 
 
 def test_tags_are_read_only_from_json() -> None:
     assert Codec[Any](Untyped).convert(tagged("set", [1])) == tagged("set", [1])
     assert as_plain_json([tagged("bytes", "_w=="), tagged("set", [1])]) == ["_w==", [1]]
     with pytest.raises(ValueError, match=r"^Cannot restore this Popen\."):
-        remove_tags(tagged("Popen", 1))
+        restore_untyped(tagged("Popen", 1))
 
 
 @pytest.mark.parametrize(
@@ -441,12 +461,12 @@ def test_iterators_and_views_become_lists() -> None:
         (Untyped, {"b": 1, "aa": 0.0}, {"b": 1, "aa": 0.0}, False),
         (Untyped, [{"a": {"c": 1, "b": 2}}], [{"a": {"c": 1, "b": 2}}], True),
         (Untyped, -0.0, -0.0, True),
-        (Untyped, Decimal("1.50"), tagged("Decimal", "1.50"), False),
-        (Untyped, {1: 2}, tagged("dict", [[1, 2]]), False),
-        (Untyped, {TAG: 1}, tagged("dict", [[TAG, 1]]), False),
-        (Untyped, (Decimal(1),), [tagged("Decimal", "1")], True),
+        (Untyped, Decimal("1.50"), "1.50", True),
+        (Untyped, {1: 2}, {"1": 2}, True),
+        (Untyped, {TAG: 1}, wrap({TAG: 1}), False),
+        (Untyped, (Decimal(1),), ["1"], True),
         (Untyped, [Line(itemName="a"), Decimal(1)], [{"itemName": "a", "price": "0"}, "1"], True),
-        (dict[str, Any], {TAG: 1}, tagged("dict", [[TAG, 1]]), True),
+        (dict[str, Any], {TAG: 1}, wrap({TAG: 1}), True),
         (Decimal, Decimal("1.50"), "1.50", False),
         (Line, Line(itemName="a", price=Decimal(1)), {"itemName": "a", "price": "1"}, False),
         (Line, Line(itemName="a"), {"itemName": "a", "price": "0"}, True),
@@ -510,12 +530,12 @@ def test_value_of_another_type_is_refused_with_the_callers_code() -> None:
     failed = catch(ValueType(Annotated[int, AfterValidator(explode)]).dump, 1, "value", "step.value")
     untyped = catch(ValueType(Untyped).dump, {(1,)}, "payload")
 
-    assert all(isinstance(each, WrongType) for each in (wrong, failed, untyped))
+    assert all(isinstance(each, WrongType) for each in (wrong, failed))
+    assert "Annotate its exact type" in untyped.detail
     assert (wrong.code, failed.code, untyped.code) == ("work.event", "step.value", "work.payload")
     assert wrong.detail.startswith("The event is no int.")
     assert wrong.fields
     assert failed.detail.startswith("The value is no ")
-    assert untyped.detail.startswith("The payload cannot be restored from JSON.")
 
 
 @pytest.mark.parametrize(

@@ -451,8 +451,8 @@ def test_values_are_stored_as_on_a_server() -> None:
     assert run.step_result(first) == "zebra"
     with pytest.raises(ApiError, match="type: integer"):
         run.send("paid", "five")
-    with pytest.raises(ApiError, match="the limit is 65536"):
-        start_by_name(flow, text="x" * 100_000)
+    with pytest.raises(ApiError, match="Put them in one field"):
+        Client().start_run("stored", input={str(number): "x" * 100 for number in range(5_000)})
     with pytest.raises(ApiError, match="printable"):
         Client().start_run("stored", input={"text": ""}, key="")
 

@@ -11,7 +11,7 @@ from runlane.work.kinds import AnyKind
 from runlane.work.payloads import Refs
 from runlane.work.registry import require_kind, validate_payload
 from runlane_sdk import InvalidInput, Payload, WorkKind
-from runlane_sdk._values.codec import MAX_VALUE_BYTES
+from runlane_sdk._values.codec import MAX_TASK_VALUE_BYTES
 from runlane_sdk._values.validation import MAX_ERRORS
 from runlane_sdk.kinds import split_defaults
 
@@ -80,9 +80,9 @@ def test_payload_error_report_is_bounded(kind: AnyKind) -> None:
 
 def test_payload_size_limit_counts_bytes(kind: AnyKind) -> None:
     frame = len('{"to":""}')
-    longest = "é" * ((MAX_VALUE_BYTES - frame) // 2)
+    longest = "é" * ((MAX_TASK_VALUE_BYTES - frame) // 2)
 
-    assert len(validate_payload(kind, {"to": longest}).encode()) <= MAX_VALUE_BYTES
+    assert len(validate_payload(kind, {"to": longest}).encode()) <= MAX_TASK_VALUE_BYTES
     assert expect_invalid(lambda: validate_payload(kind, {"to": longest + "é"})).code == "work.payload"
 
 

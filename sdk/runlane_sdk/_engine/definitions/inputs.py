@@ -2,18 +2,19 @@
 
 import json
 from collections.abc import Mapping
+from itertools import islice
 from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import Field, JsonValue, model_validator
 from pydantic_core import to_json
 
-from runlane_sdk._values.json_limits import find_unstorable
+from runlane_sdk._values.json_limits import check_value_size, find_unstorable
 from runlane_sdk._values.json_schemas import compile_pattern, compile_schema, list_schema_errors
+from runlane_sdk._values.large_values import MAX_INLINE_BYTES, measure_references
 from runlane_sdk._values.validation import MAX_ERRORS, StrictModel
 from runlane_sdk.errors import InvalidInput
 
 MAX_INPUTS: Final = 50
-MAX_INPUT_BYTES: Final = 64 * 1024
 INVALID_INPUT: Final = "run.input"
 
 InputName = Annotated[str, Field(pattern=r"^[A-Za-z][A-Za-z0-9_-]{0,63}$")]
@@ -66,8 +67,11 @@ class InputSpec(StrictModel):
 
 def check_input_size(values: dict[str, object]) -> dict[str, object]:
     """Return the JSON values of a run's input, or raise `ValueError` if they are too large."""
-    if (size := len(to_json(values))) > MAX_INPUT_BYTES:
-        raise ValueError(f"The input has {size} bytes, and the limit is {MAX_INPUT_BYTES}. Pass ids instead.")
+    check_value_size(values, "input")
+    if measure_references(values) > MAX_INLINE_BYTES and len(to_json(values)) > MAX_INLINE_BYTES:
+        raise ValueError(
+            f"The input is large, and has {len(values):,} fields at its top level. Put them in one field."
+        )
     return values
 
 
@@ -95,7 +99,7 @@ def validate_input(inputs: Mapping[str, InputSpec], values: Mapping[str, object]
         InvalidInput: `run.input`, with a field `input.NAME` for each missing, unknown or invalid value.
     """
     schema = build_input_schema(inputs)
-    problems = list(compile_schema(schema)(json.dumps(values)))[:MAX_ERRORS]
+    problems = list(islice(compile_schema(schema)(json.dumps(values)), MAX_ERRORS))
     if problems:
         declared = ", ".join(f"{name} ({spec.type})" for name, spec in inputs.items()) or "nothing"
         detail = f"The input does not fit the definition, which takes {declared}."

@@ -38,6 +38,12 @@ MAX_KEY_CHARS: Final = 200
 DEFAULT_BURST: Final = 100
 
 
+class _CheckedInput(dict[str, object]):
+    """An input that fits the `rules` of a definition. Nothing changes it afterwards."""
+
+    rules: object
+
+
 def check_key(key: object) -> None:
     """Raise `ValueError` unless a request may give a run this key."""
     if not (isinstance(key, str) and key.isprintable() and 0 < len(key) <= MAX_KEY_CHARS):
@@ -199,13 +205,26 @@ class Definition:
             InvalidInput: `run.input` if the input does not fit `inputs` or lacks the value for the key;
                 `run.key` if the definition has a key, since another one would let its runs overlap.
         """
-        values = dict(values) if self.inputs is None else validate_input(self.inputs, values)
-        if self.input_schema is not None:
-            values = validate_against_schema(self.input_schema, values)
+        values = self.check_input(values)
         if key is not None and self.key is not None:
             detail = f"The definition '{self.name}' has its own key. Leave out {key!r}."
             raise InvalidInput(detail, code="run.key", fields={"key": detail})
         return values, key or self.build_key(values)
+
+    def check_input(self, values: Mapping[str, object]) -> dict[str, object]:
+        """Return an input with its defaults, or raise `InvalidInput` (`run.input`).
+
+        Checking a large input can take seconds, so passing the result again costs nothing.
+        """
+        rules = (self.inputs, self.input_schema)
+        if isinstance(values, _CheckedInput) and values.rules == rules:
+            return values
+        values = values if self.inputs is None else validate_input(self.inputs, values)
+        if self.input_schema is not None:
+            values = validate_against_schema(self.input_schema, values)
+        checked = _CheckedInput(values)
+        checked.rules = rules
+        return checked
 
     def select_event_fields(self, event: Mapping[str, object]) -> dict[str, object]:
         """Return the input for one of Runlane's events, without the fields that the input would refuse."""

@@ -10,7 +10,7 @@ from runlane_sdk import InvalidInput, Workflow
 from runlane_sdk._engine.input_types import InputValidation
 from runlane_sdk._engine.linked_runs import ChildOutcome, PassedInput, count_burst
 from runlane_sdk._values.snapshots import take_snapshot
-from runlane_sdk._values.untyped import add_tags
+from runlane_sdk._values.untyped import dump_untyped
 from tests.support.registry.step_graphs import child_step
 
 
@@ -60,7 +60,7 @@ def test_result_counts_as_validated_only_if_it_has_the_inputs_own_class() -> Non
 def test_result_is_passed_as_plain_json() -> None:
     unreadable = {"__runlane_type__": "unknown", "value": 1}
 
-    assert PassedInput.from_result(add_tags({"a": Decimal(1)}), None, is_typed=False).values == {"a": "1"}
+    assert PassedInput.from_result(dump_untyped({"a": Decimal(1)}), None, is_typed=False).values == {"a": "1"}
     assert PassedInput.from_result(unreadable, None, is_typed=False).values == unreadable
 
 
