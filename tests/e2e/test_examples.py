@@ -64,11 +64,21 @@ class Sentry(http.server.BaseHTTPRequestHandler):
 server = http.server.HTTPServer(("127.0.0.1", 0), Sentry)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 os.environ.update(SENTRY_DSN=f"http://key@127.0.0.1:{server.server_port}/1", RUNLANE_WORK_SLOTS="1")
-worker = subprocess.Popen([sys.argv[1], "worker", "queue", "--app", "probes"])
-try:
-    while "probes.crash" not in [kind["name"] for kind in Client().get("/v1/work-items/kinds")["items"]]:
-        assert worker.poll() is None
-        time.sleep(0.2)
+
+@contextlib.contextmanager
+def serving(async_slots):
+    argv = [sys.argv[1], "worker", "queue", "--app", "probes"]
+    worker = subprocess.Popen(argv, env=os.environ | {"RUNLANE_WORK_ASYNC_SLOTS": async_slots})
+    try:
+        while "probes.crash" not in [kind["name"] for kind in Client().get("/v1/work-items/kinds")["items"]]:
+            assert worker.poll() is None
+            time.sleep(0.2)
+        yield
+    finally:
+        worker.terminate()
+        worker.wait()
+
+with serving("0"):
     pids = set()
     for number, each in enumerate([query, query, query_async, query_async]):
         item = each.enqueue()
@@ -82,9 +92,12 @@ try:
         assert [tag for tag in tags if "own" in tag] == [f"own{number}"]
         assert connection.cursor().execute(f"SELECT pg_terminate_backend({backend}, 60000)").fetchone()[0]
     print(len(pids), "handler process")
-finally:
-    worker.terminate()
-    worker.wait()
+
+with serving("1"):  # In a shared process, each attempt has a connection of its own.
+    (first_pid, first), (second_pid, second) = (query_async.enqueue().result(120) for _ in range(2))
+    assert first_pid == second_pid and first != second
+    while connection.cursor().execute(f"SELECT 1 FROM pg_stat_activity WHERE pid = {first}").fetchone():
+        time.sleep(0.2)
 """
 RUN_PROBES = """
 .venv/bin/pip install "psycopg[binary,pool]" django-tasks pytest
