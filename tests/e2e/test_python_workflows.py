@@ -8,9 +8,11 @@ import subprocess
 import sys
 from asyncio import to_thread
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
+from uuid import UUID
 
 import pytest
 import pytest_asyncio
@@ -18,6 +20,7 @@ import pytest_asyncio
 from runlane.core.processes import python_argv
 from runlane.local.embedded.fork_server import ForkServer
 from runlane_sdk import ApiError, Client, RunHandle
+from runlane_sdk._values.codec import MAX_VALUE_BYTES, to_json
 from tests.e2e.installation import RUN_LIMIT_S, Installation, open_installation, until
 from tests.support.paths import ROOT
 
@@ -241,3 +244,37 @@ async def test_each_accepted_value_is_received_once_through_kills(
     assert "already had" in await installation.command(
         "run", "step", "send", "--by-key", "receiver/7", "a", '"a7"'
     )
+
+
+HEAVY = """
+class Upload(BaseModel):
+    rows: list[dict[str, int]]
+    text: str
+flow = Workflow("heavy", Upload)
+@flow.step
+def echo(text: str) -> str: return text[::-1]
+@flow.step
+def measure(rows: list[dict[str, int]], echo: str) -> int: return len(rows) + len(echo)
+"""
+
+
+async def test_fifty_requests_of_the_largest_size_take_no_process_down(
+    installation: Installation, client: Client, tmp_path: Path
+) -> None:
+    rows = [{"id": number} for number in range(10_000)]
+    size = MAX_VALUE_BYTES - len(to_json({"rows": rows, "text": ""}, "input"))
+    processes = {each.name: each.pid for each in installation.platform.stack.status()}
+
+    def play(number: int) -> object:
+        values = {"rows": rows, "text": f"{number:02}".ljust(size, "x")}
+        started = client.post("/v1/runs", {"definition": "heavy", "input": values}, idempotent=True)
+        return RunHandle(UUID(str(started["run_id"])), client).result("measure", RUN_LIMIT_S)
+
+    async with deployed(installation, tmp_path / "shop", HEAVY):
+        with ThreadPoolExecutor(50) as threads:
+            results = await to_thread(lambda: list(threads.map(play, range(50))))
+
+    assert results == [len(rows) + size] * 50
+    assert {each.name: each.pid for each in installation.platform.stack.status()} == processes
+    attempts = "SELECT max(attempt) FROM work_items WHERE kind ^@ 'heavy.'"
+    assert await installation.pool.fetchval(attempts) == 1
