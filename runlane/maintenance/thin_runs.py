@@ -56,6 +56,11 @@ _KEYED_INPUT: Final = (
     "SELECT workspace_id, definition, input FROM job_histories WHERE id = $1 AND key IS NOT NULL"
 )
 
+# A scan keeps its input, but not the large values to which that refers.
+_KEEP_DIGEST: Final = """
+UPDATE job_histories SET input_digest = $2 WHERE id = $1 AND input_digest IS NULL AND $2::bytea IS NOT NULL
+"""
+
 # A start with the same key compares the definition's name and the input's digest.
 _DROP_DETAILS: Final = f"""
 UPDATE job_histories SET definition = jsonb_build_object('name', definition -> 'name'), input = '{{}}',
@@ -79,6 +84,8 @@ async def thin_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
         kind = await conn.fetchval(_FOLD_TARGETS, run_id)
         if kind == TASKS_KIND:
             await _drop_details(conn, run_id)
+        elif kind is not None:
+            await conn.execute(_KEEP_DIGEST, run_id, await _digest_keyed_input(conn, run_id))
         if kind is not None:
             thinned.append(run_id)
     await large_values.release(conn, thinned)
@@ -89,8 +96,11 @@ async def _drop_details(conn: Connection, run_id: UUID) -> None:
     steps = await conn.fetch(_DELETE_STEPS, run_id)
     failed = sorted(step_id for step_id, status in steps if status == StepStatus.FAILED)
     failure = f"Failed steps: {', '.join(failed)}." if failed else None
-    digest = None
-    if keyed := await conn.fetchrow(_KEYED_INPUT, run_id):
-        values = await large_values.load(conn, keyed["workspace_id"], keyed["input"])
-        digest = digest_input(keyed["definition"], values)
-    await conn.execute(_DROP_DETAILS, run_id, failure, digest)
+    await conn.execute(_DROP_DETAILS, run_id, failure, await _digest_keyed_input(conn, run_id))
+
+
+async def _digest_keyed_input(conn: Connection, run_id: UUID) -> bytes | None:
+    if not (keyed := await conn.fetchrow(_KEYED_INPUT, run_id)):
+        return None
+    values = await large_values.load(conn, keyed["workspace_id"], keyed["input"])
+    return digest_input(keyed["definition"], values)

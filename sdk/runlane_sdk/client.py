@@ -487,7 +487,7 @@ class Client(RestClient):
 
     def _fetch_run(self, path: str) -> Run:
         run = Run.model_validate(self.get(path))
-        if any(find_references([step.result for step in run.steps])):
+        if any(find_references([run.input, *(step.result for step in run.steps)])):
             run._load = partial(self.get_large_value, run.id)
         return run
 

@@ -105,7 +105,16 @@ class Run(Resource):
     summary: dict[str, Any] | None = None
     """Once it has ended, the causes of a failure and the gaps of a scan."""
     _load: LoadText | None = None
-    """Set by the client if a result is large."""
+    """Set by the client if its input or a result is large."""
+
+    @property
+    def input(self) -> dict[str, Any]:
+        """Its input as JSON values, which a list of runs leaves out. This downloads the large fields."""
+        values: dict[str, Any] = self._expand((self.model_extra or {}).get("input", {}))
+        return values
+
+    def _expand(self, stored: Any) -> Any:
+        return expand(stored, self._load) if self._load else stored
 
     @property
     def causes(self) -> list[str]:
@@ -132,10 +141,7 @@ class Run(Resource):
     def results(self) -> dict[str, Any]:
         """The `result` of each completed step as JSON values, by its id. This downloads the large ones."""
         completed = [step for step in self.steps if step.status == "completed"]
-        results = {step.step_id: step.result for step in completed}
-        if self._load:
-            results = expand(results, self._load)
-        return {step_id: restore_untyped(each) for step_id, each in results.items()}
+        return {step.step_id: restore_untyped(self._expand(step.result)) for step in completed}
 
 
 class Host(Resource):

@@ -48,7 +48,14 @@ from runlane.registry.runs import service
 from runlane.registry.runs.cancel import cancel_open_steps
 from runlane.registry.runs.input_validation import accept_snapshot
 from runlane.registry.runs.reuse import KEY_TAKEN, AlreadyStarted
-from runlane.registry.runs.start import RunLinks, StartRun, insert_run, start_run, write_targets
+from runlane.registry.runs.start import (
+    RunLinks,
+    StartRun,
+    check_large_input,
+    insert_run,
+    start_run,
+    write_targets,
+)
 from runlane.work.chains import HOP_LIMIT, MAX_EVENT_HOPS
 from runlane.work.states import is_held_sql
 from runlane_sdk._engine.job_specs import derive_seed
@@ -219,6 +226,8 @@ async def _start_run(conn: Connection, request: StartRun, event: _Event) -> Refu
     """Replace an event with its run, or return the conflict because of which it has to wait."""
     is_event = (pending_triggers.c.workspace_id == request.workspace_id, pending_triggers.c.id == event.id)
     try:
+        values = await check_large_input(request.workspace_id, request.definition, request.input)
+        request = replace(request, input=values)
         # An event with a key only joins the line for it. Starting now could overtake an earlier one.
         if (key := request.definition.prepare_start(request.input)[1]) != event.key:
             await query.execute(conn, update(pending_triggers).where(*is_event).values(key=key))

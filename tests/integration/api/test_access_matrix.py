@@ -15,6 +15,7 @@ import pytest
 from api.mcp.tools import TOOLS
 from runlane.core import names
 from runlane.workspaces.api_keys import NewKey, Permission, create_key
+from runlane_sdk._values.large_values import LARGE_KEY
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.api_resources import (
     BODIES,
@@ -150,7 +151,9 @@ def authenticated_operations(api: ApiHarness) -> list[tuple[str, str]]:
 
 def unknown_ids() -> Mapping[str, str]:
     fixed = {"slug": "none", "name": "none", "step_id": "none", "lane": "none", "subject": "CVE-2099-0001"}
-    return defaultdict(lambda: str(uuid4()), fixed | {"event": "987654320", "revision": "1"})
+    return defaultdict(
+        lambda: str(uuid4()), fixed | {"event": "987654320", "revision": "1", "digest": "0" * 64}
+    )
 
 
 async def call(
@@ -411,6 +414,10 @@ async def test_operations_reject_ids_of_another_workspace(api: ApiHarness) -> No
         waiting = (await theirs.http.post("/v1/runs", json={"definition": gate})).json()["run_id"]
         ids_by_path = {path: ids for _, path in named}
         ids_by_path["/v1/runs/{run_id}/steps/{step_id}/approval"] = ids | {"run_id": waiting}
+        request = {"definition": gate, "input": {"text": "x" * 100_000}}
+        large = (await theirs.http.post("/v1/runs", json=request)).json()["run_id"]
+        digest = (await theirs.http.get(f"/v1/runs/{large}")).json()["input"]["text"][LARGE_KEY]
+        ids_by_path["/v1/runs/{run_id}/values/{digest}"] = {"run_id": large, "digest": digest}
         before = await dump_database(api.pool, theirs.workspace_id)
         responses = {
             (method, path): await call(ours.http, method, path, ids_by_path[path]) for method, path in named

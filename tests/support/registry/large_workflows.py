@@ -148,6 +148,11 @@ def answer(state: Chat, message: str, transcript: list[int]) -> Chat | None:
     return None if message == "bye" else Chat(user=state.user, history=[*state.history, message])
 
 
+@task(name="order_reading")
+def order_reading(size: int) -> None:
+    reading.follow_up(list_documents(1, size)[0])
+
+
 def index_documents(client: Client, count: int = 200, size: int = 5_000) -> RunHandle:
     documents = list_documents(count, size)
     for workflow, price in ((checked_indexing, "3.00"), (indexing, "1.50")):
@@ -191,6 +196,7 @@ def hold_chat(client: Client, turns: int = 50, size: int = 20_000) -> RunHandle:
         run = chat.send(message, make_text(turn, size), key=str(turn), start=Chat(user="ada"), client=client)
     run.send(message, "bye", key="bye")
     assert run.result(transcript, WAIT_S) == [size] * turns + [3]
+    assert run.wait().input["history"][-1] == make_text(turns - 1, size)
     return run
 
 

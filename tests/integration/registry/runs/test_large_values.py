@@ -10,12 +10,13 @@ from uuid import UUID
 import asyncpg
 import pytest
 
+from lanes.tasks.triggers import start_triggered
 from runlane.maintenance import thin_runs
 from runlane.work import large_values
 from runlane.work.completion import complete_items
 from runlane.work.large_values import Holder
 from runlane.work.model import AttemptSuccess
-from runlane_sdk import Client
+from runlane_sdk import Client, RunHandle
 from runlane_sdk._values.codec import MAX_VALUE_BYTES
 from runlane_sdk._values.large_values import LARGE_KEY, Splitter
 from tests.support.paths import ROOT
@@ -288,3 +289,17 @@ async def test_rerun_keeps_the_keys_of_elements_that_were_stored_with_tags(flow:
     other, same = [await flow.key(item) for item in await flow.claim()]
 
     assert same == key != other
+
+
+async def test_follow_up_can_have_the_largest_input(flow: Flow, client: Client) -> None:
+    size = MAX_VALUE_BYTES - 100
+    await to_thread((await to_thread(app.order_reading.using(client).enqueue, size)).result)
+
+    async def find_run() -> Any:
+        await start_triggered(flow.runs.harness.pool)
+        return await flow.runs.api.pool.fetchval("SELECT id FROM job_histories")
+
+    await until(find_run)
+    run = RunHandle(await find_run(), client)
+
+    assert (await to_thread(run.result, app.read))[2] == size
