@@ -1,5 +1,6 @@
 """The sizes, beginnings and downloads of the large values that a page leaves out."""
 
+import re
 from collections.abc import Mapping
 from uuid import UUID
 
@@ -8,9 +9,10 @@ from starlette.responses import Response
 from api.console.components import Column, Link, Mono, Table
 from api.console.routing import Context, page
 from api.runs import routes as rest
+from runlane.db.crud import require_found
 from runlane.work import large_values
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk._values.large_values import find_references, format_size
+from runlane_sdk._values.large_values import DIGEST, find_references, format_size
 
 BEGINNING_CHARS = 200
 
@@ -37,4 +39,5 @@ async def list_large_values(context: Context, run_id: UUID, stored: Mapping[str,
 
 @page("/runs/{run_id:uuid}/values/{digest}", Permission.RUNS_READ, "Download")
 async def download_value(context: Context, run_id: UUID, digest: str) -> Response:
+    require_found(re.fullmatch(DIGEST, digest), "value", digest)
     return await rest.download_large_value(context.access, run_id, digest)

@@ -18,6 +18,7 @@ from runlane_sdk._values.round_trip import in_stored_order
 from runlane_sdk._values.snapshots import find_fields
 
 LARGE_KEY: Final = "__runlane_large__"
+DIGEST: Final = r"^[0-9a-f]{64}$"
 
 MAX_INLINE_BYTES: Final = 256 * 1024
 MAX_INLINE_INPUT_BYTES: Final = 64 * 1024

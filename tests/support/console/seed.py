@@ -121,6 +121,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     scan = {"definition": {"name": f"perimeter{label}", "jobs": steps}, "scope": {"targets": [target]}}
     ids = {"target_id": target, "worker_id": str(worker.worker_id), "lane": "audit", "kind": "webhook"}
     ids["step_id"] = "urls"
+    ids["digest"] = "f" * 64
     ids["related_id"] = await insert_related_domain(pool, workspace_id, "acme-brand.test")
     scanner = FakeScanner(api, worker, suffix)
     ids["run_id"] = await post("/runs", name=f"Weekly perimeter scan{label}", **scan)

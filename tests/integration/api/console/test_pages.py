@@ -35,6 +35,7 @@ NOT_HTML: Final = {
     "/live",
     "/jobs/{job_id:uuid}/output",
     "/jobs/{job_id:uuid}/result",
+    "/runs/{run_id:uuid}/values/{digest}",
     "/work-items/{item_id:uuid}/log",
     "/screenshots/{screenshot_id:uuid}",
 }
