@@ -1,7 +1,7 @@
 """The ASGI application of the HTTP API."""
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from importlib.metadata import version
 from typing import Final
 
@@ -91,13 +91,16 @@ _ROUTERS: Final = (
 """Routes match in order: the busiest come first, and `/events/stream` precedes `/events/{event}`."""
 
 
-def create_app(settings: Settings) -> FastAPI:
-    """Build the FastAPI application. It opens its connections at server startup, not in this call."""
+def create_app(settings: Settings, *, owns_telemetry: bool = True) -> FastAPI:
+    """Build the FastAPI application. It opens its connections at server startup, not in this call.
+
+    Pass `owns_telemetry=False` in a process that already exports its metrics and traces.
+    """
     app = FastAPIOffline(
         title="Runlane",
         version=version("runlane"),
         description=openapi.DESCRIPTION,
-        lifespan=lifespan(settings),
+        lifespan=lifespan(settings, owns_telemetry=owns_telemetry),
         static_url="/docs/static",
         swagger_ui_parameters={"docExpansion": "none", "validatorUrl": None},
         redoc_url=None,
@@ -123,13 +126,16 @@ def create_app(settings: Settings) -> FastAPI:
     return app
 
 
-def lifespan(settings: Settings) -> Callable[[FastAPI], AbstractAsyncContextManager[None]]:
+def lifespan(
+    settings: Settings, *, owns_telemetry: bool = True
+) -> Callable[[FastAPI], AbstractAsyncContextManager[None]]:
     """Return a lifespan handler that keeps `app.state.resources` open while the application runs."""
 
     @asynccontextmanager
     async def manage_resources(app: FastAPI) -> AsyncIterator[None]:
+        host, port = settings.metrics_host, settings.metrics_port
         async with (
-            open_telemetry("api", settings.metrics_host, settings.metrics_port),
+            open_telemetry("api", host, port) if owns_telemetry else nullcontext(),
             open_resources(settings) as resources,
         ):
             app.state.resources = resources

@@ -4,6 +4,8 @@ import asyncio
 import gc
 import socket
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import uvicorn
@@ -25,11 +27,19 @@ def serve(settings: Settings) -> None:
     Raises:
         SystemExit: The address is in use or a setting is invalid. The cause is logged.
     """
+    _Server(create_app(settings), settings).run()
+
+
+async def run_api(settings: Settings, stop: asyncio.Event) -> None:
+    """Serve the API until `stop` is set, in a process that handles signals and exports telemetry itself."""
+    await _SharedServer(create_app(settings, owns_telemetry=False), settings, stop).serve()
+
+
+def _configure(app: FastAPI, settings: Settings) -> uvicorn.Config:
     # After each system call, the event loop waits this long for a busy thread to yield. The default is 5 ms.
     sys.setswitchinterval(0.001)
-    app = create_app(settings)
     gc.freeze()  # A body with many values triggers collections, which need not visit the imported modules.
-    config = uvicorn.Config(
+    return uvicorn.Config(
         app,
         host=settings.listen_host,
         port=settings.api_port,
@@ -41,7 +51,6 @@ def serve(settings: Settings) -> None:
         forwarded_allow_ips=settings.api_trusted_proxies,
         timeout_graceful_shutdown=STOP_GRACE_S,
     )
-    _Server(config, app, settings.database_system_url).run()
 
 
 async def _admit_workers(resources: Resources) -> None:
@@ -52,9 +61,9 @@ async def _admit_workers(resources: Resources) -> None:
 class _Server(uvicorn.Server):
     """A server that evaluates the health checks and deploys releases. At shutdown it closes open streams."""
 
-    def __init__(self, config: uvicorn.Config, app: FastAPI, database_url: str) -> None:
-        super().__init__(config)
-        self._database_url = database_url
+    def __init__(self, app: FastAPI, settings: Settings) -> None:
+        super().__init__(_configure(app, settings))
+        self._database_url = settings.database_system_url
         self._app = app
 
     async def main_loop(self) -> None:
@@ -75,3 +84,18 @@ class _Server(uvicorn.Server):
         resources.notifications.begin_shutdown()
         resources.console_events.begin_shutdown()
         await super().shutdown(sockets)
+
+
+class _SharedServer(_Server):
+    """A server that stops with the other services of its process, instead of handling signals."""
+
+    def __init__(self, app: FastAPI, settings: Settings, stop: asyncio.Event) -> None:
+        super().__init__(app, settings)
+        self._stop = stop
+
+    @contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        yield
+
+    async def on_tick(self, counter: int) -> bool:
+        return await super().on_tick(counter) or self._stop.is_set()

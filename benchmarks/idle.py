@@ -54,7 +54,7 @@ async def _measure_start(state_dir: str) -> IdleStack:
     )
     assert supervisor.stderr is not None
     try:
-        await supervisor.stderr.readuntil(b"scan: ready")
+        await supervisor.stderr.readuntil(b"services: ready")
         startup_s = time.monotonic() - began
         await asyncio.sleep(SETTLE_S)
         memory = await asyncio.to_thread(read_tree, supervisor.pid)

@@ -72,12 +72,25 @@ def license_rows() -> Iterator[str]:
         yield f"| {pin.name} | {package.version} | {describe_license(package)} | {extra} |\n"
 
 
+def ask_git_to_track(folder: Path) -> None:
+    """Override a project's rules such as `*.whl`, because its lock file and its image need these files.
+
+    A `.gitignore` of the user's is left alone. One with only `*` is uv's, from an earlier version's build.
+    """
+    path = folder / ".gitignore"
+    if not path.exists() or path.read_text() == "*":
+        names = "".join(f"!/{name}\n" for name in ("*.whl", "*.md", "LICENSE", "constraints.txt"))
+        path.write_text(f"# Created by Runlane. Commit these files.\n{names}")
+
+
 def build(folder: Path) -> None:
     """Write the release into `folder`, replacing files of the same names."""
     licenses = (ROOT / "deploy/dependency-licenses.md").read_text() + "".join(license_rows())
     options = ["--quiet", "--wheel", "--python", sys.executable, "--build-constraints", "deploy/build.lock"]
+    options.append("--no-create-gitignore")
     for project in ("sdk", "."):
         subprocess.run([UV, "build", *options, "--out-dir", folder.resolve(), project], cwd=ROOT, check=True)
+    ask_git_to_track(folder)
     for name in DOCUMENTS:
         shutil.copy(ROOT / name, folder)
     (folder / "DEPENDENCY-LICENSES.md").write_text(licenses)

@@ -34,9 +34,11 @@ def start_runlane(folder: Path, program: str = RUNLANE) -> Iterator[None]:
         process = subprocess.Popen([program, "up", "--allow", NETWORK], cwd=folder, stdout=log, stderr=log)
     try:
         command = [program, "worker", "list"]
+        add_target = [program, "target", "create", "unscanned.example.test"]  # Starts the scan worker.
         while b"online" not in subprocess.run(command, cwd=folder, capture_output=True, check=False).stdout:
             if process.poll() is not None:
                 raise RuntimeError(f"Runlane did not start:\n{log_path.read_text()}")
+            subprocess.run(add_target, cwd=folder, capture_output=True, check=False)
             time.sleep(2)
         time.sleep(10)  # The first sweeps of a new installation are no part of a scan.
         yield

@@ -88,8 +88,8 @@ AppPython = Annotated[
     str | None,
     typer.Option(
         "--python",
-        help="Python interpreter for --app. Defaults to the active virtualenv, or else to .venv in "
-        "the application's directory.",
+        help="Python interpreter for --app. Defaults to the active virtualenv, or else to the "
+        "environment that uv would use in the application's directory.",
     ),
 ]
 EnvFile = Annotated[

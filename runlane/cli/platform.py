@@ -1,11 +1,14 @@
 """Run a complete local installation: servers, schema, default workspace and Runlane processes."""
 
 import asyncio
+import os
 import re
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -32,18 +35,20 @@ from runlane.cli.seed import Seeded, register_connectors, seed_workspace
 from runlane.cli.startup import check_values
 from runlane.core.errors import Unavailable
 from runlane.core.processes import python_argv
-from runlane.db.connection import open_connection, open_transaction
+from runlane.db.connection import open_connection, open_pool, open_transaction
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.local.embedded.fork_server import ForkServer
+from runlane.local.embedded.errors import StackError
+from runlane.local.embedded.fork_server import ForkServer, fork_server_environment
 from runlane.local.embedded.processes import ProcessSpec
 from runlane.local.embedded.services import check_listening
-from runlane.local.embedded.state import STOP_GRACE_S
+from runlane.local.embedded.state import STOP_GRACE_S, prepare_folder
 from runlane.local.embedded.supervisor import Stack
+from runlane.local.scanner_use import is_scanner_used, retire_worker
 from runlane.processes.queue_worker import load_configured_application
 from runlane.registry.fleet.service import WorkerStatus
 from runlane.registry.releases.registrations import try_out
 from runlane.scanning.worker.commands import load_commands
-from runlane.scanning.worker.credentials import delete_credential
+from runlane.scanning.worker.credentials import delete_credential, load_credential
 from runlane.settings import Settings, describe_unknown_variables
 from runlane.work.applications import LIVE_FOR
 from runlane.work.credentials import WorkspaceChoice, build_url, split_url
@@ -61,17 +66,24 @@ PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
 """CLI arguments of each process, by name."""
 BUILT_IN_WORKER: Final = "built-in"
 """The process for Runlane's own tasks, if `work` is an application's worker."""
+SERVICES: Final = "services"
+"""The process that runs the API, core, results and lanes of a compact installation."""
+SCANNER_CHECK_INTERVAL_S: Final = 0.5
+SCANNER_RETRY_S: Final = 10.0
 
-PRELOADED_MODULES: Final = (
+_SERVICE_MODULES: Final = (
     "runlane.cli",
     "api.server",
     "lanes.runner",
-    "runlane.processes.gateway.server",
     "runlane.processes.queue_worker",
-    "runlane.processes.built_in_tasks",
-    "runlane.scanning.worker.worker",
     "runlane.processes.temporal_workers",
     "uvloop",
+)
+PRELOADED_MODULES: Final = (
+    *_SERVICE_MODULES,
+    "runlane.processes.gateway.server",
+    "runlane.processes.built_in_tasks",
+    "runlane.scanning.worker.worker",
 )
 SERVER_ONLY_VARIABLES: Final = tuple(
     f"RUNLANE_{name.upper()}"
@@ -91,6 +103,8 @@ class PlatformOptions:
     allowed_networks: tuple[str, ...] = ()
     """Non-public networks to add to the workspace's allowlist."""
     processes: tuple[str, ...] = tuple(PROCESSES)
+    is_compact: bool = False
+    """Instead of `processes`, run the services in one process, and the scanner's only once it is used."""
     guarded: bool = False
     """Stop the servers even if this process is killed."""
     fork_server: ForkServer | None = None
@@ -120,6 +134,19 @@ class Platform:
         return UUID(self.profile.workspace_id)
 
 
+def copy_as_fork_server(state_dir: Path) -> ForkServer | None:
+    """Fork a compact installation's fork server from this process, so that they share their modules.
+
+    Returns None if the environment has credentials, which the workers must not find in their memory.
+    `open_platform` then starts a new interpreter. See `ForkServer.start_as_copy` for when to call this.
+    """
+    if sys.platform != "linux" or any(map(os.environ.get, SERVER_ONLY_VARIABLES)):
+        return None
+    folder = prepare_folder(state_dir)
+    env = fork_server_environment(os.environ, folder)
+    return ForkServer.start_as_copy(_SERVICE_MODULES, env, folder / "logs/fork-server.log")
+
+
 @asynccontextmanager
 async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> AsyncIterator[Platform]:
     """Run a local installation for the duration of the context. Its data is kept for the next start.
@@ -137,12 +164,12 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         options.state_dir,
         env,
         guarded=options.guarded,
-        preload=(*PRELOADED_MODULES, options.entry_point),
+        preload=(*(_SERVICE_MODULES if options.is_compact else PRELOADED_MODULES), options.entry_point),
         fork_server=options.fork_server,
         report=note,
     ) as stack:
-        for name in sorted({"api", "gateway"}.intersection(options.processes)):
-            stack.check_port(name)
+        if "api" in options.processes:
+            stack.check_port("api")
         url = f"http://127.0.0.1:{stack.port('api')}"
         settings = _settings(stack.environment() | {"RUNLANE_API_URL": url})
         # In a process of its own, so that Alembic does not stay in the supervisor's memory.
@@ -155,12 +182,75 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
             worker_url = await ensure_local_credential(settings, stack.folder, options.workspaces)
             stack.export({"RUNLANE_DATABASE_WORKER_URL": worker_url})
             settings = settings.model_copy(update={"database_worker_url": worker_url})
-        names = options.processes
         if settings.work_apps:
             await _check_application(settings, options.python)
-            names += (BUILT_IN_WORKER,) if "work" in names else ()
-        await _start_processes(stack, replace(options, processes=names), seeded)
-        yield Platform(stack, settings, seeded.profile)
+        names, waiting = await _choose_processes(options, settings, seeded)
+        start = partial(_start_processes, stack, options, seeded)
+        await _run_together(stack.start_temporal_ui(), start(names))
+        starter = asyncio.create_task(_start_scanner_when_used(stack, settings, waiting, start))
+        try:
+            yield Platform(stack, settings, seeded.profile)
+        finally:
+            while starter.cancel():  # asyncpg can swallow a cancellation.
+                await asyncio.wait([starter], timeout=1)
+
+
+async def _choose_processes(
+    options: PlatformOptions, settings: Settings, seeded: Seeded
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the processes to start now, and those that wait until the scanner is used."""
+    if not options.is_compact:
+        has_two_workers = settings.work_apps and "work" in options.processes
+        return options.processes + ((BUILT_IN_WORKER,) if has_two_workers else ()), ()
+    always = (SERVICES, "work") if settings.work_apps else (SERVICES,)
+    # Runlane's own tasks all belong to the scanner: feeds, advisories, sources and tickets.
+    scanner = ("gateway", "scan", BUILT_IN_WORKER if settings.work_apps else "work")
+    folder = options.state_dir / "worker"
+    credential = load_credential(folder)
+    own_worker_id = UUID(credential.worker_id) if credential else None
+    async with open_transaction(settings.database_system_url, "runlane-cli") as conn:
+        if await is_scanner_used(conn, own_worker_id):
+            return always + scanner, ()
+        if own_worker_id:
+            await retire_worker(conn, UUID(seeded.profile.workspace_id), own_worker_id)
+    delete_credential(folder)
+    return always, scanner
+
+
+async def _start_scanner_when_used(
+    stack: Stack,
+    settings: Settings,
+    names: Sequence[str],
+    start: Callable[[Sequence[str]], Awaitable[None]],
+) -> None:
+    """Start the scanner's processes. A failure is reported and retried, because the workflows must go on."""
+    if names:
+        await _wait_until_scanner_is_used(settings.database_system_url)
+        note("Starting the scanner…")
+    reported = ""
+    while missing := [name for name in names if name not in {each.name for each in stack.status()}]:
+        try:
+            await start(missing)
+        except (StackError, OSError) as error:
+            reason = str(error).partition("\n")[0]  # The log's end, which follows, differs each time.
+            if reason != reported:
+                note(f"error: The scanner did not start, so scans wait. Runlane keeps trying. {error}")
+            reported = reason
+            await asyncio.sleep(SCANNER_RETRY_S)
+
+
+async def _wait_until_scanner_is_used(database_url: str) -> None:
+    async with await open_pool(database_url, size=1, min_size=0, name="runlane-cli") as pool:
+        while True:
+            began = time.monotonic()
+            with suppress(Unavailable, *DRIVER_ERRORS):  # The table of processes shows an outage.
+                async with pool.acquire() as conn:
+                    if await is_scanner_used(conn):
+                        return
+            # The check reads the waiting tasks. With a large backlog, it must not slow down their workers.
+            await asyncio.sleep(
+                min(SCANNER_RETRY_S, SCANNER_CHECK_INTERVAL_S + 20 * (time.monotonic() - began))
+            )
 
 
 async def _check_application(settings: Settings, python: str) -> None:
@@ -173,13 +263,20 @@ async def _check_application(settings: Settings, python: str) -> None:
         await try_out(conn, program, scope, urlsplit(worker_url).username or "")
 
 
-async def _start_processes(stack: Stack, options: PlatformOptions, seeded: Seeded) -> None:
+async def _start_processes(
+    stack: Stack, options: PlatformOptions, seeded: Seeded, names: Sequence[str]
+) -> None:
+    if "gateway" in names:
+        stack.check_port("gateway")
+    await _run_together(*(stack.start_process(_spec(name, stack, options, seeded)) for name in names))
+
+
+async def _run_together(*starts: Coroutine[None, None, object]) -> None:
+    """Wait for all starts. The first failure cancels the others, and is raised."""
     try:
         async with asyncio.TaskGroup() as group:
-            group.create_task(stack.start_temporal_ui(), name="start-temporal-ui")
-            for name in options.processes:
-                spec = _spec(name, stack, options, seeded)
-                group.create_task(stack.start_process(spec), name=f"start-{name}")
+            for start in starts:
+                group.create_task(start)
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
 
@@ -206,10 +303,16 @@ def _spec(name: str, stack: Stack, options: PlatformOptions, seeded: Seeded) -> 
     env = {"RUNLANE_API_URL": profile.api_url, "RUNLANE_API_PORT": port, "PYTHONUNBUFFERED": "1"}
     settings = _settings(stack.environment())
     if first_port := settings.metrics_port:
-        env["RUNLANE_METRICS_PORT"] = str(first_port + [*PROCESSES, BUILT_IN_WORKER].index(name))
+        offset = 0 if name == SERVICES else [*PROCESSES, BUILT_IN_WORKER].index(name)
+        env["RUNLANE_METRICS_PORT"] = str(first_port + offset)
     ready: Callable[[], Awaitable[None]] | None = None
-    argv = python_argv(options.entry_point, *PROCESSES["work" if name == BUILT_IN_WORKER else name])
-    if name == "api":
+    commands = {
+        **PROCESSES,
+        BUILT_IN_WORKER: PROCESSES["work"],
+        SERVICES: (*PROCESSES["api"], "--all-services"),
+    }
+    argv = python_argv(options.entry_point, *commands[name])
+    if name in {"api", SERVICES}:
         ready = ApiProbe(profile).ready
     elif name == "gateway":
         ready = partial(check_listening, settings.gateway_port)
@@ -236,7 +339,7 @@ def _spec(name: str, stack: Stack, options: PlatformOptions, seeded: Seeded) -> 
     if name == BUILT_IN_WORKER:
         drain_s = settings.queue_drain_s
     # A stopping scan worker releases its jobs through the API and reports its batches through the gateway.
-    stops_last = name in {"api", "gateway"}
+    stops_last = name in {"api", SERVICES, "gateway"}
     return ProcessSpec(name, argv, env, ready, stop_grace_s=drain_s + STOP_GRACE_S, stops_last=stops_last)
 
 

@@ -27,6 +27,7 @@ from runlane.cli.client import (
     read_profile,
 )
 from runlane.cli.errors import Cause, CommandError, ExitCode
+from runlane.cli.feed_choice import ask_before_scan
 from runlane.cli.interrupts import until_interrupted
 from runlane.cli.options import scope_query
 from runlane.cli.output import escape_controls, note, print_json
@@ -67,6 +68,8 @@ def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCod
     Raises:
         CommandError: The run could not be started or was interrupted.
     """
+    if not _is_remote() and _running_profile(state_dir):
+        ask_before_scan(state_dir)
     result = asyncio.run(until_interrupted(_scan(request, state_dir)))
     if result is None:
         raise CommandError("The run was interrupted.", ExitCode.INTERRUPTED)
@@ -319,7 +322,8 @@ async def _acquire(lock: TextIO) -> None:
 
 
 def _running_profile(state_dir: Path) -> ClientProfile | None:
-    api = StackState.load(state_dir).processes.get("api") if running_environment(state_dir) else None
+    processes = StackState.load(state_dir).processes if running_environment(state_dir) else {}
+    api = processes.get("services") or processes.get("api")
     return read_profile(state_dir / PROFILE_FILE) if api is not None and api.is_alive() else None
 
 

@@ -15,6 +15,7 @@ from typing import Final
 from runlane.cli.errors import Cause, CommandError, ExitCode
 from runlane.cli.stopped import refuse_if_stopped
 from runlane.core.errors import Unavailable, find_cause
+from runlane.core.files import create_ignored_folder
 from runlane.core.proxies import find_proxy
 from runlane.settings import DIRECT_URL_REQUIRED, Settings, invalid_settings, variable
 
@@ -68,7 +69,7 @@ def check_values(settings: Settings, required: Collection[str]) -> None:
         EgressPolicy.from_settings(settings.outbound_allowed_networks)
     if "state_dir" in required:
         with suppress(OSError):
-            settings.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+            create_ignored_folder(settings.state_dir)
         if not (settings.state_dir.is_dir() and os.access(settings.state_dir, os.W_OK)):
             problem = f"RUNLANE_STATE_DIR ({settings.state_dir}) is not usable. Choose a writable directory."
             raise invalid_settings([problem])

@@ -10,7 +10,6 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-import typer
 from rich.console import Console
 from rich.live import Live
 from rich.table import Table
@@ -20,6 +19,7 @@ from runlane.cli.client import PROFILE_FILE
 from runlane.cli.commands.keys import LOCAL_MEMBER, create_sign_in_link
 from runlane.cli.draining import announce_drain
 from runlane.cli.errors import Cause, CommandError, ExitCode
+from runlane.cli.feed_choice import apply_choice
 from runlane.cli.interrupts import until_interrupted
 from runlane.cli.output import name_workflows, note
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
@@ -29,7 +29,6 @@ from runlane.db import parking
 from runlane.db.connection import Connection, open_pool, open_transaction
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.knowledge.feeds import service as feed_service
-from runlane.knowledge.feeds.model import FEEDS
 from runlane.local.embedded.errors import StackError
 from runlane.local.embedded.processes import rotate_log
 from runlane.local.embedded.selection import WHEELS_NOTICE, uses_wheels
@@ -38,7 +37,7 @@ from runlane.registry.definitions.service import list_definition_names
 from runlane.registry.releases import activation
 from runlane.registry.releases.queries import format_rollback, list_releases
 from runlane.telemetry.logs import configure
-from runlane.work.runner.programs import find_python
+from runlane.work.runner.interpreters import find_python
 from runlane.workspaces.members import OPERATORS
 
 if TYPE_CHECKING:
@@ -47,25 +46,7 @@ if TYPE_CHECKING:
 REFRESH_S: Final = 0.5
 NOTICE_INTERVAL_S: Final = 2.0
 ROTATE_INTERVAL_S: Final = 5.0
-_FEEDS_CHOSEN_FILE: Final = "feeds-chosen"
 _STYLES: Final = {"ready": "green", "starting": "yellow", "restarting": "red", "external": "blue"}
-
-
-def offer_feeds(state_dir: Path) -> bool | None:
-    """Ask whether to load the public feeds. Returns None if that is decided, or nobody can answer."""
-    is_interactive = os.isatty(0) and os.isatty(2) and _is_in_foreground()
-    if not is_interactive or (state_dir / _FEEDS_CHOSEN_FILE).exists():
-        return None
-    question = "Download CVE data from NVD, CISA and other publishers, and keep it current?"
-    return typer.confirm(question, default=True, err=True)
-
-
-def _is_in_foreground() -> bool:
-    """Return False for `runlane up &`, which reading from the terminal would suspend."""
-    try:
-        return os.tcgetpgrp(0) == os.getpgrp()
-    except OSError:
-        return False
 
 
 def fork_supervisor() -> int:
@@ -101,6 +82,9 @@ async def run_up(options: PlatformOptions, *, parent: int | None, load_feeds: bo
     except Conflict as error:
         cause = Cause(error.code)
         raise CommandError(error.detail, ExitCode.REFUSED, cause=cause, hint="runlane down") from error
+    finally:
+        if options.fork_server:
+            await options.fork_server.aclose()
     note("Stopped.")
 
 
@@ -110,7 +94,9 @@ async def _run(options: PlatformOptions, *, parent: int | None, load_feeds: bool
         if uses_wheels(platform.stack.folder):
             note(WHEELS_NOTICE)
         await _print_endpoints(platform)
-        note(f"CVE data      {await _prepare_feeds(platform, load_feeds)}")
+        feeds = await apply_choice(platform.stack.folder, platform.settings.database_system_url, load_feeds)
+        if load_feeds or any(each.name == "scan" for each in platform.stack.status()):
+            note(f"CVE data      {feed_service.summarize(feeds)}")
         notices = []
         command = "runlane scan YOUR_DOMAIN"
         if platform.settings.work_apps:
@@ -208,18 +194,6 @@ async def _print_endpoints(platform: Platform) -> None:
     note(f"CLI profile   {platform.settings.state_dir / PROFILE_FILE}")
     if profile.temporal_ui_url:
         note(f"Temporal UI   {profile.temporal_ui_url}")
-
-
-async def _prepare_feeds(platform: Platform, load: bool | None) -> str:
-    """Start or stop the updates of the public feeds, unless `load` is None, and describe their state."""
-    if load is not None:
-        (platform.settings.state_dir / _FEEDS_CHOSEN_FILE).touch()
-    async with open_transaction(platform.settings.database_system_url, "runlane-cli") as conn:
-        if load:
-            await feed_service.request_update(conn, FEEDS)
-        elif load is False:
-            await feed_service.stop_updates(conn, FEEDS)
-        return feed_service.summarize(await feed_service.list_statuses(conn))
 
 
 async def _show(platform: Platform) -> None:

@@ -1,7 +1,15 @@
-"""Atomic writes of files that only their owner may read, such as credentials."""
+"""Files that only their owner may read, such as credentials, and folders that must stay out of Git."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
+
+
+def create_ignored_folder(folder: Path) -> None:
+    """Create a private folder if it is missing, and make Git ignore it. An existing `.gitignore` is kept."""
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with suppress(FileExistsError), (folder / ".gitignore").open("x") as file:
+        file.write("# Created by Runlane. This folder holds keys and local data.\n*\n")
 
 
 def write_private(path: Path, content: bytes) -> None:

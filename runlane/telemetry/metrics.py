@@ -51,15 +51,16 @@ async def collect_metrics() -> list[Metric]:
     """Run all metric collectors.
 
     A failing one is skipped, so the other metrics stay available in an outage.
+    A metric that several services of this process collect is returned once, as Prometheus requires.
     """
-    metrics: list[Metric] = []
+    metrics: dict[str, Metric] = {}
     failures = 0
     for collector in list(_collectors):
         try:
             async with asyncio.timeout(COLLECT_TIMEOUT_S):
-                metrics += await collector()
+                metrics |= {each.name: each for each in await collector()}
         except Exception as error:  # noqa: BLE001  # Reported in the log and in a metric.
             failures += 1
             log.warning("metrics_collection_failed", error_type=type(error).__name__)
     failed = GaugeMetricFamily("runlane_failed_collectors", "Collectors missing from this scrape.", failures)
-    return [*metrics, failed]
+    return [*metrics.values(), failed]

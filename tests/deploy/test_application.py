@@ -19,7 +19,7 @@ import pytest
 from tests.deploy.engine import open_engine
 from tests.deploy.images import provide_images, provide_python
 from tests.deploy.installation import Installation
-from tests.support.paths import ROOT
+from tests.support.guides import read_blocks
 
 pytestmark = [
     pytest.mark.slow,
@@ -27,7 +27,6 @@ pytestmark = [
     pytest.mark.skipif(not os.environ.get("TEST_DEPLOY"), reason="Run by `make test-deploy`."),
 ]
 
-GUIDE = (ROOT / "docs/guides/production.md").read_text()
 PYPROJECT = """
 [project]
 name = "shop"
@@ -48,11 +47,6 @@ def coupon(send: str) -> str:
     return os.environ.get("COUPON", "none")
 """
 CALLER = "from shop.workflows import *; print(welcome.start(Signup(name='Bo')).result(versions, 300))"
-
-
-def read_blocks(heading: str, language: str = "sh") -> list[str]:
-    section = GUIDE.partition(f"# {heading}\n")[2].partition("\n#")[0]
-    return re.findall(rf"^```{language}\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -105,7 +99,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
         yield Project(Installation(engine, home / "runlane").clone(), folder)
 
 
-def test_first_run_takes_four_commands(project: Project) -> None:
+def test_first_run_takes_three_commands(project: Project) -> None:
     commands = "".join([*read_blocks("Install"), *read_blocks("Develop")])
     stop = "trap '~/runlane/.venv/bin/runlane down' EXIT\n"
 
@@ -116,10 +110,22 @@ def test_first_run_takes_four_commands(project: Project) -> None:
         *read_blocks("Test and debug"),
     )
 
-    assert len(commands.splitlines()) == 4
+    assert len(commands.splitlines()) == 3
     assert f"Python        {project.folder}/.venv/bin/python" in output
     assert "3.14 1.4" in output
     assert "1 passed" in output
+
+
+def test_project_is_replaced_by_a_fresh_clone(project: Project) -> None:
+    """The following tests then build their images from only what was committed."""
+    project.run_on_laptop(
+        "printf '%s\\n' '*.whl' __pycache__ >.gitignore && git init --quiet && git add -A\n",
+        "git -c user.name=Ada -c user.email=ada@example.test commit --quiet --message Workflow\n",
+        "cd .. && mv shop original && git clone --quiet original shop\n",
+        "cd shop && uv sync --frozen\n",
+    )
+
+    assert not (project.folder / ".runlane").exists()
 
 
 def test_own_image_runs_through_a_deploy_and_a_rollback(project: Project) -> None:

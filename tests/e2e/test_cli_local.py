@@ -6,6 +6,7 @@ import os
 import shlex
 import signal
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -123,6 +124,8 @@ async def test_up_shares_memory_but_not_credentials_with_its_processes(
     monkeypatch.setenv("RUNLANE_KEY_PEPPER", pepper)
 
     async with start_command(tmp_path, "up") as up:
+        await wait_for_output(up, "services: ready")
+        await run_command(tmp_path, "target", "create", "shop.example.test")
         await wait_for_output(up, "scan: ready")
         supervisor = psutil.Process(up.pid)
         [worker] = [each for each in supervisor.children(True) if "worker scan" in " ".join(each.cmdline())]
@@ -130,6 +133,7 @@ async def test_up_shares_memory_but_not_credentials_with_its_processes(
 
         # Executed programs have randomized addresses, so equal ones show that the processes were forked.
         assert heap_start(worker) == heap_start(fork_server)
+        assert heap_start(fork_server) != heap_start(supervisor)  # The supervisor's memory has the pepper.
         assert pepper not in fork_server.environ().values()
         assert pepper not in worker.environ().values()
         assert running_environment(tmp_path)["RUNLANE_KEY_PEPPER"] == pepper
@@ -291,32 +295,52 @@ async def test_secrets_keep_their_digests_after_a_restart_and_a_second_key_fails
     assert "selected by --fail-on: 1 of " in second.err
 
 
-async def test_first_up_in_a_terminal_offers_the_feeds(tmp_path: Path) -> None:
+@pytest.mark.parametrize("asker", ["scan", "up"])
+async def test_feeds_are_offered_once_and_only_to_those_who_scan(tmp_path: Path, asker: str) -> None:
     requests: asyncio.Queue[bytes] = asyncio.Queue()
+    scan = ("scan", "--no-external", SITE, "--ports", str(free_port(SITE)), "--allow", SITE)
+    up = ("up", "--detach")
 
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         requests.put_nowait(await reader.readline())
         writer.close()
 
-    keyboard, terminal = os.openpty()
     async with await asyncio.start_server(refuse, "127.0.0.1", 0) as proxy:
         url = f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
         hosts = [str(urlsplit(feed.url).hostname) for feed in FEEDS.values() if feed.url]
-        env = {"HTTPS_PROXY": url, "https_proxy": url}
-        up = await asyncio.create_subprocess_exec(
-            *("setsid", "--ctty", sys.executable, "-m", "runlane.cli", "up", "--detach"),
-            env={**os.environ, **env, "RUNLANE_STATE_DIR": str(tmp_path)},
-            stdin=terminal,
-            stdout=terminal,
-            stderr=terminal,
-        )
+        env = {**os.environ, "HTTPS_PROXY": url, "https_proxy": url, "RUNLANE_STATE_DIR": str(tmp_path)}
         try:
-            assert b"Download CVE data" in await asyncio.to_thread(os.read, keyboard, 4096)
-            os.write(keyboard, b"y\n")
+            assert "CVE data" not in await run_in_terminal(env, *up)
+            if asker == "up":  # As after a scan from the console.
+                await run_command(tmp_path, *scan)
+                await run_command(tmp_path, "down")
+            assert requests.empty()
 
-            assert await up.wait() == 0
+            assert "Download CVE data" in await run_in_terminal(env, *(up if asker == "up" else scan))
+
             assert (await requests.get()).startswith(f"CONNECT {hosts[0]}:443".encode())
+            assert "Download CVE data" not in await run_in_terminal(env, *scan)
         finally:
             await run_command(tmp_path, "down")
-            os.close(keyboard)
-            os.close(terminal)
+
+
+async def run_in_terminal(env: dict[str, str], *arguments: str) -> str:
+    """Run a command with the answer "y" typed ahead, and return what the terminal shows."""
+    keyboard, terminal = os.openpty()
+    os.write(keyboard, b"y\n")
+    process = await asyncio.create_subprocess_exec(
+        *("setsid", "--ctty", sys.executable, "-m", "runlane.cli", *arguments),
+        env=env,
+        stdin=terminal,
+        stdout=terminal,
+        stderr=terminal,
+    )
+    os.close(terminal)
+    shown = b""
+    with suppress(OSError):  # Linux reports the end of a terminal's output as an error.
+        while chunk := await asyncio.to_thread(os.read, keyboard, 4096):
+            shown += chunk
+    await process.wait()
+    os.close(keyboard)
+    assert b"Next:" in shown or b"Scan of" in shown, shown
+    return shown.decode()

@@ -67,7 +67,7 @@ async def test_save_neither_repeats_a_long_step_nor_holds_up_another_run(tmp_pat
     app, state = tmp_path / "app", tmp_path / "state"
     save(app, 1)
     async with start_command(state, "up", "--app", "shop", "--app-dir", str(app), "--reload") as up:
-        await wait_for_output(up, "scan: ready")
+        await wait_for_output(up, "work: ready")
         with connect(state) as client:
             slow, saga = await start(client, "slow"), await start(client, "saga")
             await until(lambda: list_starts(app) == ["export 1", "refund 1"])
@@ -93,7 +93,7 @@ async def test_down_says_what_it_waits_for(tmp_path: Path) -> None:
     app, state = tmp_path / "app", tmp_path / "state"
     save(app, 1)
     async with start_command(state, "up", "--app", "shop", "--app-dir", str(app)) as up:
-        await wait_for_output(up, "scan: ready")
+        await wait_for_output(up, "work: ready")
         with connect(state) as client:
             await start(client, "slow")
         await until(lambda: list_starts(app))

@@ -153,12 +153,12 @@ async def test_detached_installation_restarts_processes_and_rotates_logs(tmp_pat
         up = await run_command(folder, "up", "--detach")
         assert up.code == 0, up.err
         assert "stack.busy" in (await run_command(folder, "up", "--detach")).err
-        killed, log = get_pid("lanes"), folder / "logs/api.log"
+        killed, log = get_pid("services"), folder / "logs/services.log"
 
         os.kill(killed, signal.SIGKILL)
         os.truncate(log, LOG_ROTATE_BYTES + 1)
 
-        await until(lambda: get_pid("lanes") != killed and log.stat().st_size < LOG_ROTATE_BYTES, LIMIT_S)
+        await until(lambda: get_pid("services") != killed and log.stat().st_size < LOG_ROTATE_BYTES, LIMIT_S)
         assert log.with_suffix(".log.1").stat().st_size > LOG_ROTATE_BYTES
         assert "process_died" in (folder / "logs/up.log").read_text()
     finally:

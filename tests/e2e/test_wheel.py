@@ -255,5 +255,5 @@ def test_task_and_workflow_tutorials_need_only_the_sdk(release: Path, tmp_path: 
     assert result.stdout.count("1 passed") == 2
     link = (tmp_path / "link.txt").read_text()
     assert f"Console       {link.partition('?')[0]}?token=" in result.stderr
-    assert re.search(r"\nStopped .*\bscan\b.*\nNothing was running\.\n$", result.stderr), result.stderr
+    assert re.search(r"\nStopped .*\bservices\b.*\nNothing was running\.\n$", result.stderr), result.stderr
     assert len(files["tasks.py"].splitlines()) <= 6

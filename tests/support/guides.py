@@ -17,3 +17,10 @@ def read_examples(*pages: str) -> str:
 def list_blocks(text: str) -> list[str]:
     """Return the source of each Python block in a Markdown text."""
     return re.findall(r"^```python[^\n]*\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
+
+
+def read_blocks(heading: str, language: str = "sh") -> list[str]:
+    """Return the code blocks under a heading of the guide to production."""
+    guide = (ROOT / "docs/guides/production.md").read_text()
+    section = guide.partition(f"# {heading}\n")[2].partition("\n#")[0]
+    return re.findall(rf"^```{language}\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)

@@ -23,6 +23,7 @@ from runlane.cli.client import (
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, scope_query, with_scope
 from runlane.cli.output import name_workflows, note, print_resource
+from runlane.core.files import create_ignored_folder
 from runlane.core.names import CONSOLE_PATH
 
 _ATTENTION: Final = {
@@ -56,7 +57,8 @@ def connect(url: Annotated[str, typer.Argument(help="The URL of the Runlane serv
         except CommandError as error:
             if error.cause.code != "key.permission":
                 raise
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if path.parent == state_dir():  # RUNLANE_PROFILE may be in a folder with the user's own files.
+        create_ignored_folder(path.parent)
     write_profile(path, profile)
     note(f"Connected to {profile.api_url}. The key is stored in {path}.")
 

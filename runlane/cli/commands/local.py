@@ -40,8 +40,8 @@ def up(
         bool | None,
         typer.Option(
             "--feeds/--no-feeds",
-            help="Turn automatic updates of public CVE data on or off. If you pass neither option in a "
-            "terminal, Runlane asks once.",
+            help="Turn automatic updates of public CVE data on or off. If you pass neither option, "
+            "Runlane asks once you scan.",
         ),
     ] = None,
     apps: Apps = None,
@@ -53,21 +53,25 @@ def up(
     all_workspaces: AllWorkspaces = False,
 ) -> None:
     """Run Runlane and its servers locally until Ctrl-C."""
-    from runlane.cli.platform import PlatformOptions
-    from runlane.cli.up import fork_supervisor, offer_feeds, run_up
+    from runlane.cli.feed_choice import ask_before_up
+    from runlane.cli.platform import PlatformOptions, copy_as_fork_server
+    from runlane.cli.up import fork_supervisor, run_up
     from runlane.work.credentials import WorkspaceChoice
 
     export_app_options(apps, app_dir, env_file)
     folder = state or state_dir()
-    load_feeds = offer_feeds(folder) if feeds is None else feeds
+    load_feeds = ask_before_up(folder) if feeds is None else feeds
+    parent = fork_supervisor() if detach else None
     options = PlatformOptions(
         folder,
         tuple(allow or ()),
+        is_compact=True,
+        fork_server=copy_as_fork_server(folder),
         python=python or "",
         reload=reload,
         workspaces=WorkspaceChoice(workspaces or (), all_workspaces),
     )
-    asyncio.run(run_up(options, parent=fork_supervisor() if detach else None, load_feeds=load_feeds))
+    asyncio.run(run_up(options, parent=parent, load_feeds=load_feeds))
 
 
 def down(state: StateDir = None, as_json: JsonFlag = False) -> None:

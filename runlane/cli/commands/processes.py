@@ -41,10 +41,22 @@ REQUIRED_SETTINGS: Final = {
     "scan": ("api_url", "state_dir"),
 }
 """The settings that each process checks at startup."""
+SHARED_SERVICES: Final = ("api", "core", "results", "lanes")
+"""The processes that `runlane admin serve api --all-services` replaces."""
 
 
-def api() -> None:
+def api(
+    all_services: Annotated[
+        bool,
+        typer.Option(
+            "--all-services", help="Also run core, results and lanes in this process, as `runlane up` does."
+        ),
+    ] = False,
+) -> None:
     """Run the REST API server."""
+    if all_services:
+        _run("services", _run_services)
+        return
     from api.server import serve
     from runlane.cli.startup import check_servers
 
@@ -264,6 +276,33 @@ async def _run_core(settings: "Settings", stop: asyncio.Event) -> None:
             await asyncio.wait([scheduling], timeout=1)
 
 
+async def _run_services(settings: "Settings", stop: asyncio.Event) -> None:
+    """Run the shared services. If one fails, the process exits, so that its supervisor restarts them all."""
+    from api.server import run_api
+    from lanes.runner import run_lanes
+    from runlane.processes.temporal_workers import run_results
+
+    async def run(name: str, process: "Process") -> None:
+        # Each keeps its own heartbeat, which a separate process can take over after a crash.
+        async with _announce(name, settings, stop):
+            await process(settings, stop)
+
+    def stop_others(_: object) -> None:
+        # Libraries can swallow the group's cancellation. The signal also sets the shutdown's deadline.
+        if not stop.is_set():
+            signal.raise_signal(signal.SIGTERM)
+
+    async with asyncio.TaskGroup() as group:
+        tasks = [
+            group.create_task(run_api(settings, stop)),
+            group.create_task(run("core", _run_core)),
+            group.create_task(run("results", run_results)),
+            group.create_task(run("lanes", run_lanes)),
+        ]
+        for task in tasks:
+            task.add_done_callback(stop_others)
+
+
 async def _run_scan(settings: "Settings", stop: asyncio.Event, *, max_replicas: int) -> None:
     import socket
 
@@ -367,7 +406,8 @@ def _run(name: str, process: "Process", interrupt: asyncio.Event | None = None) 
     from runlane.core.errors import RunlaneError
 
     settings = _load()
-    required = REQUIRED_SETTINGS.get(name, ())
+    parts = SHARED_SERVICES if name == "services" else (name,)
+    required = tuple(dict.fromkeys(each for part in parts for each in REQUIRED_SETTINGS.get(part, ())))
     if (
         name == "queue"
         and settings.work_apps

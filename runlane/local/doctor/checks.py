@@ -10,7 +10,7 @@ from runlane.clients import temporal
 from runlane.local.doctor.definitions import check_definitions
 from runlane.local.doctor.host import check_installation
 from runlane.local.doctor.servers import check_owner, check_postgres, check_redis, check_worker_roles
-from runlane.local.doctor.temporal import check_gateway, check_temporal
+from runlane.local.doctor.temporal import check_gateway_if_used, check_temporal
 from runlane.settings import Settings
 
 Diagnostic = Callable[[Settings], Awaitable[list[CheckResult]]]
@@ -23,7 +23,7 @@ SETUP_CHECKS: Final[Sequence[tuple[str, Diagnostic]]] = (
     ("postgres", check_definitions),
     ("redis", check_redis),
     ("temporal", check_temporal),
-    ("gateway", check_gateway),
+    ("gateway", check_gateway_if_used),
 )
 """Each runs only if the named health check has passed."""
 

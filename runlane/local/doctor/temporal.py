@@ -24,7 +24,9 @@ from temporalio.service import RPCError
 from api.health.model import CHECK_TIMEOUT_S, CheckLevel, CheckResult, describe_error
 from runlane.clients import temporal
 from runlane.core.config import TemporalConfig
+from runlane.db.connection import open_connection
 from runlane.local.embedded.temporal_settings import SEARCH_ATTRIBUTES
+from runlane.local.scanner_use import is_scanner_used
 from runlane.settings import Settings
 
 TEMPORAL_REMEDY: Final = "Check RUNLANE_TEMPORAL_ADDRESS, the other Temporal settings and the server."
@@ -162,6 +164,18 @@ async def _delete(client: Client, ids: list[str]) -> None:
             await client.workflow_service.delete_workflow_execution(request)
         except RPCError:
             return  # The server is unavailable. The remaining workflows will time out.
+
+
+async def check_gateway_if_used(settings: Settings) -> list[CheckResult]:
+    """Like `check_gateway`, but an installation that does not scan needs nothing to answer at the address."""
+    (result,) = await check_gateway(settings)
+    if result.level is CheckLevel.WARN:
+        async with open_connection(settings.database_system_url, "runlane-doctor") as conn:
+            if not await is_scanner_used(conn):
+                return [
+                    CheckResult(result.name, CheckLevel.OK, "Not needed until there is something to scan.")
+                ]
+    return [result]
 
 
 async def check_gateway(settings: Settings) -> list[CheckResult]:

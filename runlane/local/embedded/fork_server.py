@@ -7,6 +7,9 @@ A request consists of two file descriptors, sent to the fork server's stdin: a s
 forked child reads its arguments and environment from that socket, and replies with its PID. When the child
 exits, the fork server writes the exit code to the socket. The fork server never sees a child's environment,
 so one child's credentials cannot leak to another.
+
+A supervisor that holds no credentials yet can fork the fork server from itself. Both then share the modules
+that the supervisor has imported, which saves about 100 MiB.
 """
 
 import asyncio
@@ -22,8 +25,11 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from io import TextIOWrapper
 from pathlib import Path
-from typing import Final, NoReturn, Self
+from typing import Final, NoReturn, Self, cast
+
+import psutil
 
 from runlane.core.processes import prefer_own_packages, python_argv
 from runlane.local.embedded.state import ProcessRecord
@@ -32,6 +38,7 @@ PRELOAD_TIMEOUT_S: Final = 120.0
 FORK_TIMEOUT_S: Final = 30.0
 _KEEP_ENVIRON: Final = {"SPT_NOENV": "1"}
 """Stops setproctitle from overwriting /proc/PID/environ."""
+_TITLE: Final = "runlane.fork_server"
 _INTEGER: Final = struct.Struct("i")
 _PYTHON: Final = python_argv("")[:-1]
 """The part of a command line before the module name."""
@@ -71,7 +78,7 @@ class ForkServer:
 
     def __init__(
         self,
-        process: subprocess.Popen[bytes],
+        process: subprocess.Popen[bytes] | psutil.Process,
         control: socket.socket,
         modules: Sequence[str],
         env: Mapping[str, str],
@@ -99,6 +106,32 @@ class ForkServer:
                 umask=0o077,
             )
         return cls(process, control, modules, env)
+
+    @classmethod
+    def start_as_copy(cls, modules: Sequence[str], env: Mapping[str, str], log_path: Path) -> Self:
+        """Fork a fork server from this process. Call this before starting an event loop or a thread.
+
+        Every forked process inherits this process's memory, which must therefore hold no credentials. It also
+        inherits the call stack, and leaves it with `SystemExit`, so the caller must have no cleanup pending.
+        """
+        control, remote = socket.socketpair()
+        with remote, log_path.open("ab") as log_file:
+            sys.stdout.flush()
+            gc.freeze()  # Otherwise garbage collection here would copy the shared memory pages.
+            if pid := os.fork():
+                return cls(psutil.Process(pid), control, modules, env)
+            for descriptor, source in enumerate((remote.fileno(), log_file.fileno(), log_file.fileno())):
+                os.dup2(source, descriptor)
+        control.close()
+        os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+        os.setsid()
+        os.umask(0o077)
+        os.environ.update(_KEEP_ENVIRON)
+        _set_title(_TITLE)  # The first call finds the command line through the original environment.
+        os.environ.clear()
+        os.environ.update(env)
+        cast("TextIOWrapper", sys.stdout).reconfigure(write_through=True)
+        return _run(modules)
 
     @property
     def pid(self) -> int:
@@ -207,6 +240,12 @@ def _serve() -> tuple[int, int]:
     raise SystemExit
 
 
+def _set_title(title: str) -> None:
+    import setproctitle
+
+    setproctitle.setproctitle(title)
+
+
 def _preload(modules: Sequence[str]) -> None:
     gc.disable()
     for module in modules:
@@ -215,10 +254,10 @@ def _preload(modules: Sequence[str]) -> None:
     gc.enable()
 
 
-def _run() -> NoReturn:
-    """Serve requests. In a forked child, run the requested module and exit."""
-    import setproctitle
-
+def _run(modules: Sequence[str]) -> NoReturn:
+    """Import the modules and serve requests. In a forked child, run the requested module and exit."""
+    prefer_own_packages()
+    _preload(modules)
     channel, log_fd = _serve()
     os.setsid()
     with open(os.devnull) as null, open(log_fd, "ab"):
@@ -226,7 +265,8 @@ def _run() -> NoReturn:
             os.dup2(source, descriptor)
     with open(channel, "rb") as stream:
         request = json.loads(stream.readline())
-        setproctitle.setproctitle(" ".join(request["argv"]))
+        # Without the interpreter, because a title cannot be longer than the server's own command line.
+        _set_title(" ".join(request["argv"][len(_PYTHON) :]))
         os.chdir(request["cwd"])
         os.write(channel, _INTEGER.pack(os.getpid()))
     os.environ.clear()
@@ -237,6 +277,5 @@ def _run() -> NoReturn:
 
 
 if __name__ == "__main__":
-    prefer_own_packages()
-    _preload(sys.argv[1:])
-    _run()
+    _set_title(_TITLE)
+    _run(sys.argv[1:])

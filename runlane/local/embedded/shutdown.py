@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +22,7 @@ from runlane.local.embedded.urls import environment_file
 
 DOWN_TIMEOUT_S: Final = 90.0
 """The time limit of `down`, not counting the time that workers may take to finish their work."""
+EXIT_TIMEOUT_S: Final = 5.0
 
 
 async def down(state_dir: Path) -> list[str]:
@@ -51,13 +53,18 @@ async def _take_over(folder: Path) -> None:
         try:
             with hold_lock(folder):
                 await _stop_all(folder)
-                return
+                break
         except StackBusy:
             holder = lock_holder(folder)
             if holder is not None and holder != signaled:
                 kill_process(holder.pid, signal.SIGTERM)
                 signaled = holder
             await asyncio.sleep(POLL_S)
+    # The supervisor releases the lock shortly before it stops its fork server and exits.
+    with suppress(TimeoutError):
+        async with asyncio.timeout(EXIT_TIMEOUT_S):
+            while signaled and signaled.is_alive():  # noqa: ASYNC110  # It is not a child of this process.
+                await asyncio.sleep(POLL_S)
 
 
 async def _stop_all(folder: Path) -> None:

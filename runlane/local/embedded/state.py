@@ -1,6 +1,7 @@
 """The state folder of a local installation. Ports and secrets are generated once and survive restarts.
 
 ```
+.gitignore    keeps the whole folder out of Git
 lock          flock held by the supervisor; contains its PID and start time
 state.json    ports, secrets and process records (mode 0600)
 servers.json  the executables that wrote the data (see `selection`)
@@ -23,7 +24,7 @@ from typing import Final, Self
 
 import psutil
 
-from runlane.core.files import write_private
+from runlane.core.files import create_ignored_folder, write_private
 from runlane.core.processes import read_after_exec
 from runlane.local.embedded.errors import StackBusy, StackError
 
@@ -166,7 +167,7 @@ def prepare_folder(folder: Path) -> Path:
     When run as root, the folder gets mode 0711, so that PostgreSQL's unprivileged user can reach its data.
     """
     folder = folder.absolute()
-    folder.mkdir(parents=True, exist_ok=True)
+    create_ignored_folder(folder)
     folder.chmod(0o711 if os.geteuid() == 0 else 0o700)
     (folder / "logs").mkdir(mode=0o700, exist_ok=True)
     return folder

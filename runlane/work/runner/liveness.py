@@ -16,6 +16,7 @@ from typing import Final
 import structlog
 from sqlalchemy import select
 
+from runlane.core.files import create_ignored_folder
 from runlane.db import parking, query
 from runlane.db.connection import Connection, Pool
 from runlane.db.tables import work_items
@@ -59,6 +60,7 @@ def hold_lock(folder: Path, worker: str) -> Iterator[int | None]:
 def _create_locked(folder: Path, worker: str) -> int:
     for path in reversed([folder, *folder.parents[:2]]):
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    create_ignored_folder(folder.parent)
     draft = folder / f"{worker}.new"  # Other workers must not see the file before it is locked.
     descriptor = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
     try:

@@ -124,6 +124,7 @@ async def test_login_stores_only_a_key_that_works(
         monkeypatch.setattr("runlane.cli.commands.connection.sys", SimpleNamespace(stdin=StringIO(key)))
         assert (await terminal.run("connect", f"{terminal.url}/console/")).code == code
         assert (terminal.cwd / ".runlane").exists() == (code == ExitCode.OK)
+    assert (terminal.cwd / ".runlane/.gitignore").read_text().endswith("\n*\n")
 
     assert f"{terminal.url}/console/" in (await asyncio.to_thread(run_cli, "status", cwd=terminal.cwd)).out
 

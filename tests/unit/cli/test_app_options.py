@@ -1,14 +1,18 @@
 """The interpreter, the environment and the revision that a worker gives an application."""
 
 import os
+import subprocess
 import sys
+import venv
 from pathlib import Path
 
 import pytest
 
+from deploy.dist import UV
 from runlane.cli.options import export_app_options
+from runlane.work.runner.interpreters import find_python
 from runlane.work.runner.process import _activate
-from runlane.work.runner.programs import _digest_files, find_python, read_modification_times
+from runlane.work.runner.programs import _digest_files, read_modification_times
 
 
 def write(path: Path, text: str = "") -> Path:
@@ -28,6 +32,71 @@ def test_active_virtualenv_is_used_unless_it_is_runlanes(
     assert find_python(tmp_path, "python3.14") == "python3.14"
     monkeypatch.setenv("VIRTUAL_ENV", sys.prefix)
     assert find_python(tmp_path, "") == str(own)
+
+
+PROJECT = '[project]\nname = "{}"\nversion = "1"\n'
+WORKSPACE = '[tool.uv.workspace]\nmembers = ["./backend", "libs/*"]\nexclude = ["libs/old"]\n'
+
+
+@pytest.mark.parametrize(
+    ("directory", "configured", "expected"),
+    [
+        ("", "", ".venv"),
+        ("backend", "", ".venv"),
+        ("backend/src", "", ".venv"),
+        ("libs/new", "", ".venv"),
+        ("libs/old", "", "libs/old/.venv"),
+        ("tools", "", "tools/.venv"),
+        ("libs/new/example", "", "libs/new/example/.venv"),
+        ("backend", "envs/dev", "envs/dev"),
+    ],
+)
+def test_environment_is_the_one_that_uv_uses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, directory: str, configured: str, expected: str
+) -> None:
+    monkeypatch.delenv("VIRTUAL_ENV", raising=False)
+    monkeypatch.setenv("UV_PROJECT_ENVIRONMENT", configured)
+    write(tmp_path / "pyproject.toml", WORKSPACE)
+    write(tmp_path / "backend/src/app.py")
+    projects = ("backend", "libs/new", "libs/old", "tools", "libs/new/example")
+    for project in projects:
+        write(tmp_path / project / "pyproject.toml", PROJECT.format(Path(project).name))
+    for environment in (".venv", "envs/dev", *(f"{project}/.venv" for project in projects)):
+        venv.create(tmp_path / environment, symlinks=True)
+
+    show = [UV, "run", "--offline", "--no-sync", "python", "-c", "import sys; print(sys.prefix)"]
+    chosen_by_uv = subprocess.check_output(show, cwd=tmp_path / directory, text=True).strip()
+
+    assert chosen_by_uv == str(tmp_path / expected)
+    assert find_python(tmp_path / directory, "") == f"{chosen_by_uv}/bin/python"
+
+
+def test_nearest_environment_is_used_outside_a_project(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("VIRTUAL_ENV", raising=False)
+    app = write(tmp_path / "app/tasks.py").parent
+    assert find_python(app, "") is None
+
+    above = write(tmp_path / ".venv/bin/python")
+    assert find_python(app, "") == str(above)
+
+    write(tmp_path / "pyproject.toml", "not TOML")
+    own = write(app / ".venv/bin/python")
+    assert find_python(app, "") == str(own)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="Only root can create another user's files.")
+def test_another_users_environment_above_the_application_is_not_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("VIRTUAL_ENV", raising=False)
+    app = write(tmp_path / "app/tasks.py").parent
+    write(tmp_path / ".venv/bin/python")
+
+    os.chown(tmp_path / ".venv", 12345, 12345)
+
+    assert find_python(app, "") is None
 
 
 def test_handlers_find_the_programs_of_their_virtualenv(

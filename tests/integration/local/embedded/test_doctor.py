@@ -61,7 +61,7 @@ async def test_servers_without_processes_fail_only_for_the_processes(configure: 
     checks = await run_checks(configure())
 
     assert list(list_failures(checks)) == ["api", "core worker", "results worker", "lanes"]
-    assert [check.name for check in checks if check.level is CheckLevel.WARN] == ["gateway address"]
+    assert [check.name for check in checks if check.level is CheckLevel.WARN] == []
     assert {"postgres", "redis", "s3", "temporal fairness"} <= {check.name for check in checks}
 
 
