@@ -324,6 +324,7 @@ class Heading(Block):
     text: str | None
     notes: Sequence[object] = ()
     actions: Sequence[str | None] = ()
+    description: str | None = None
 
 
 @dataclass(frozen=True)
@@ -417,6 +418,10 @@ def round_axis(peak: int) -> int:
     return 2 * step * math.ceil(half / step)
 
 
+class WorkflowPrompt(Block):
+    """An invitation to run a first workflow."""
+
+
 class ScanPrompt(Block):
     """A form that asks only what to scan."""
 
@@ -461,7 +466,8 @@ class View:
     """The content of a console page.
 
     `actions` lists the URL paths of the page's actions, which take their labels from their routes. One is a
-    button, as is a secondary one, and the others are in a menu. The last of the `tabs` that match is current.
+    button, as is a secondary one, and the others are in a menu. The last of the `tabs` that match is current,
+    and a single tab is not shown.
     """
 
     title: str

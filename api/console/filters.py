@@ -12,11 +12,13 @@ from api.console.components import Filters
 from api.console.formatting import humanize, plural, with_query
 from api.console.forms import REASON, Done, Field, Form, parse
 from api.console.routing import Context
+from api.console.time_zones import get_zone, to_input_value
 from api.dependencies import PageQuery
 from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest
 
 MAX_BULK_ROWS: Final = 10_000
+_ANSWERS: Final = {"true": "yes", "false": "no"}
 
 ListRows: TypeAlias = Callable[[Connection, UUID, Any, PageRequest], Awaitable[Page[Any]]]
 """A domain function that lists rows. Its third argument is the `filters` property of a query model."""
@@ -57,6 +59,16 @@ async def find_matches(
     return ids[:MAX_BULK_ROWS]
 
 
+async def has_matches(context: Context, model: type[BaseModel], list_rows: ListRows, *statuses: str) -> bool:
+    """Return whether `find_matches` would find a row, so that an action on them is worth offering."""
+    if context.is_export:
+        return False
+    for status in select_statuses(context, *statuses):
+        if (await _list(context, model, list_rows, 1, status=[status])).items:
+            return True
+    return False
+
+
 def select_statuses(context: Context, *statuses: str) -> list[str]:
     """Return those of `statuses` that the list's status filter admits."""
     selected = ",".join(context.values.get("status", statuses)).split(",")
@@ -78,12 +90,19 @@ def confirm_matches(
     Unless `is_exact`, counting has stopped at `MAX_BULK_ROWS`.
     """
     filters = get_filters(context, model)
-    conditions = "; ".join(f"{humanize(name)}: {', '.join(texts)}" for name, texts in filters.items())
+    conditions = "; ".join(_describe_filter(name, texts) for name, texts in filters.items())
     text = f"{verb} {plural(count, noun)}? " + (f"{conditions}." if filters else "No filter is set.")
     if count >= MAX_BULK_ROWS and not is_exact:
         text += " More may match. Repeat this if any remain."
     fields = [*(Field(name, kind="hidden") for name in filters), REASON]
     return Form(text, submit, model=model, fields=fields, count=count)
+
+
+def _describe_filter(name: str, texts: Sequence[str]) -> str:
+    text = ", ".join(texts)
+    if name in ("since", "until") and (local := to_input_value(text)):
+        text = f"{local.replace('T', ' ')} ({get_zone()})"
+    return f"{humanize(name)}: {_ANSWERS.get(text, text)}"
 
 
 def split_batches(ids: list[UUID], size: int) -> list[list[UUID]]:

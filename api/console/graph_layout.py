@@ -40,6 +40,11 @@ def get_step_status(step: Step) -> Status:
     return Status(step.display_status)
 
 
+def get_description(step: Step) -> str | None:
+    """Return what a task step does. A Python step has the start of its docstring as its `name`."""
+    return step.name if step.task and step.name != step.step_id else None
+
+
 def describe_modifiers(step: Step) -> str:
     """Return a step's modifiers as a text such as "each host, if: always", or "" without any."""
     each = "each" if step.for_each in INVENTORY_SUBJECTS else "each of"
@@ -75,6 +80,10 @@ class Node:
     @property
     def name(self) -> str:
         return _shorten(self.step.step_id)
+
+    @property
+    def description(self) -> str | None:
+        return get_description(self.step)
 
     @property
     def action(self) -> str:

@@ -26,6 +26,7 @@ PROJECT_ROUTES: Final = frozenset(
         "/inventory/services/{service_id:uuid}",
         "/inventory/urls",
         "/notifications",
+        "/overview/scans",
         "/progress",
         "/report",
         "/screenshots",

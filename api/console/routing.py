@@ -17,6 +17,7 @@ from api.console.project_routes import PERSONAL_ROUTES, PROJECT_ROUTES
 from api.dependencies import Access, PlatformAccess, get_resources
 from api.resources import Resources
 from runlane.core.errors import Forbidden
+from runlane.registry.inspection.workspace_use import WorkspaceUse, load_use
 from runlane.workspaces.api_keys import Permission, Principal
 from runlane.workspaces.sessions import Session
 
@@ -27,7 +28,7 @@ _PageT = TypeVar("_PageT", bound=Callable[..., Awaitable[View | Response | Defer
 _ActionT = TypeVar("_ActionT", bound=Callable[..., Awaitable[Form]])
 
 NAVIGATION: Final = {
-    "Overview": ("/", "/progress"),
+    "Overview": ("/", "/overview/workflows", "/overview/scans", "/progress"),
     "Workflows": ("/workflows", "/schedules"),
     "Runs": ("/runs", "/jobs", "/work-items"),
     "Events": ("/events", "/lanes", "/dead-letters"),
@@ -86,6 +87,12 @@ class Context:
 
     def can(self, permission: Permission) -> bool:
         return self.access.principal.has(permission)
+
+    async def load_use(self) -> WorkspaceUse:
+        """Return which halves the workspace uses. A member who is limited to projects sees only scans."""
+        if self.access.principal.is_limited:
+            return WorkspaceUse(has_scans=True)
+        return await load_use(self.access.conn, self.access.workspace_id)
 
     def query(self, model: type[ModelT]) -> ModelT:
         """Parse the request's query parameters into an instance of `model`.

@@ -46,6 +46,7 @@ async def list_notifications(access: ReadNotifications, query: Inbox) -> Page[No
         query.scope,
         query.page,
         only_unread=query.unread,
+        topic=query.topic,
     )
 
 

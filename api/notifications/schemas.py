@@ -17,6 +17,7 @@ from api.schemas import (
     ResponseModel,
     ScopeParams,
 )
+from runlane.alerts.notifications.model import Topic
 
 RuleName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 
@@ -25,6 +26,7 @@ class InboxQuery(ScopeParams, PageQuery):
     """Filters for listing notifications."""
 
     unread: bool = Field(default=False, description="List only unread notifications.")
+    topic: Topic | None = Field(None, description="Leave out the notifications about the other topic.")
 
 
 class UnreadCount(ResponseModel):

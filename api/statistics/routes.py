@@ -17,6 +17,7 @@ from runlane.inventory.statistics.daily import StatisticPoint
 from runlane.inventory.statistics.model import select_metrics
 from runlane.inventory.statistics.summaries import TargetSummary, WorkspaceSummary
 from runlane.registry.inspection.run_counts import count_needing_attention
+from runlane.registry.inspection.workspace_use import load_use
 from runlane.reports.statistics import count_series, count_summary
 from runlane.workspaces.api_keys import Permission
 
@@ -57,6 +58,8 @@ async def get_workspace_summary(
     if access.principal.has(Permission.RUNS_READ):
         runs = await count_needing_attention(access.conn, access.workspace_id, query.scope)
         row = replace(row, runs_needing_attention=asdict(runs))
+    is_limited = access.principal.is_limited
+    row = replace(row, has_scans=is_limited or (await load_use(access.conn, access.workspace_id)).has_scans)
     points = await get_statistics(access, StatisticQuery(**dict(query), metric=["jobs"], days=1))
     counted = {each.metric: each.value for each in points.items}
     return replace(row, today=dict.fromkeys(select_metrics(["jobs"]), 0) | counted)

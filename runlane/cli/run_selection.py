@@ -38,6 +38,14 @@ _OPTIONS: Final = {
             "means that the run is paused, and `repair` means that a problem blocks it. Repeatable.",
         ),
     ],
+    "error_type": Annotated[
+        str | None,
+        typer.Option("--error-type", help="Only runs that failed with this error, such as ConnectionError."),
+    ],
+    "failed_step": Annotated[
+        str | None, typer.Option("--failed-step", help="Only runs in which this step failed first.")
+    ],
+    "release": Annotated[str | None, typer.Option("--release", help="Filter by release, such as shop@1.4.")],
     "kind": Annotated[
         str | None, typer.Option(help=f"Filter by kind of run: {choices('runlane.core.names:RunKind')}.")
     ],
@@ -47,6 +55,9 @@ _OPTIONS: Final = {
     "parent": Annotated[
         str | None, typer.Option("--parent", help="Only the child workflows of this run ID.")
     ],
+    "with_children": Annotated[
+        bool | None, typer.Option("--with-children", help="Also list child workflows in rows of their own.")
+    ],
     "chain": Annotated[
         str | None,
         typer.Option(
@@ -55,6 +66,10 @@ _OPTIONS: Final = {
     ],
     "owes_undo": Annotated[
         bool | None, typer.Option("--owes-undo", help="Only runs with a pending compensation.")
+    ],
+    "has_unknown_pivot": Annotated[
+        bool | None,
+        typer.Option("--has-unknown-pivot", help="Only runs with a pivot that may have taken effect."),
     ],
     "has_unread": Annotated[
         bool | None, typer.Option("--has-unread", help="Only loops that ended without reading all signals.")
@@ -75,6 +90,10 @@ def with_run_filters(command: Callable[..., None]) -> Callable[..., None]:
         command(filters={**given, **scope_query(options.pop("scope"))}, **options)
 
     return with_scope(replace_parameter(run, "filters", {**_OPTIONS, "scope": Json}))
+
+
+def count_children(by_status: Json) -> str | None:
+    return ", ".join(f"{count:,} {status}" for status, count in sorted(by_status.items())) or None
 
 
 def require_run_or_filters(run: str | None, filters: RunFilters) -> None:

@@ -179,7 +179,7 @@ def _blocked(state: Json) -> str:
     for step in get_field(state, "steps", list[Json]):
         if (step.get("tool_id"), step["status"]) == (WorkflowTool.APPROVAL, StepStatus.RUNNING):
             request = (
-                f"started by {state['created_by']} with {json.dumps(state['input'], ensure_ascii=False)}"
+                f"started by {state['started_by']} with {json.dumps(state['input'], ensure_ascii=False)}"
             )
             shown = escape_controls(textwrap.shorten(request, _MAX_REQUEST_CHARS, placeholder=" …"))
             return f"  {shown}, awaits approval: runlane run step approve {state['id']} {step['step_id']}"

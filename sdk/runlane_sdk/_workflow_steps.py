@@ -13,7 +13,7 @@ from copy import deepcopy
 from datetime import datetime
 from difflib import get_close_matches
 from functools import cache
-from inspect import currentframe, formatannotation, signature
+from inspect import cleandoc, currentframe, formatannotation, signature
 from itertools import takewhile
 from types import GenericAlias, NoneType
 from typing import Any, Final, Literal, NoReturn, TypedDict, TypeVar
@@ -24,7 +24,7 @@ from runlane_sdk._engine.arguments import ELEMENT, INPUT, RESULT, RESULT_PARAMET
 from runlane_sdk._engine.definitions.credentials import find_credentials, may_be_credential
 from runlane_sdk._engine.definitions.environment import Environment
 from runlane_sdk._engine.definitions.model import check_options_size
-from runlane_sdk._engine.definitions.parser import STEP_ID, parse_definition
+from runlane_sdk._engine.definitions.parser import MAX_STEP_NAME_CHARS, STEP_ID, parse_definition
 from runlane_sdk._engine.input_types import InputType
 from runlane_sdk._engine.step_graph import (
     INVENTORY_SUBJECTS,
@@ -170,6 +170,7 @@ class StepBuilder:
         is_fan_out = "for_each" in self._document
         result_type = GenericAlias(list, task.return_type) if is_fan_out else task.return_type
         run = f"{TASK_PREFIX}{task.kind.name}"
+        document["name"] = _summarize_docstring(task)
         return self.finish(
             StepRef, result_type, task, run=run, signature=task.signature, arguments=arguments, **document
         )
@@ -372,3 +373,10 @@ def find_default(task: Task[..., Any], name: str) -> dict[str, Any]:
         if is_same_default(default, restored) and not _find_wrong_arguments(task, {name: plain}):
             return {name: default}
     return {}
+
+
+def _summarize_docstring(task: Task[..., Any]) -> str:
+    """Return the first paragraph of a function's docstring as one line, which becomes its step's `name`."""
+    paragraph = cleandoc(vars(task)["__wrapped__"].__doc__ or "").partition("\n\n")[0]
+    line = "".join(filter(str.isprintable, " ".join(paragraph.split())))
+    return line if len(line) <= MAX_STEP_NAME_CHARS else f"{line[: MAX_STEP_NAME_CHARS - 1]}…"

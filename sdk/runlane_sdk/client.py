@@ -555,7 +555,8 @@ class Client(RestClient):
         """Yield up to `limit` runs, newest first.
 
         `filters` include `search` (words in the key, ID, name or input), `workflow`, `status`, `waits_for`,
-        `key` and `since`.
+        `key`, `since`, `error_type`, `failed_step` and `release`. A parent stands for its children, unless
+        a filter names runs or you pass `with_children=True`.
         """
         return map(Run.model_validate, self.items("/v1/runs", _query(filters), limit))
 

@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final
 from uuid import UUID
@@ -33,6 +34,7 @@ from api.console.filters import (
     confirm_matches,
     find_matches,
     get_filters,
+    has_matches,
     select_statuses,
     with_filters,
 )
@@ -50,10 +52,12 @@ from api.schemas import ReasonRequest, ScopeParams
 from runlane.core.errors import NotFound
 from runlane.core.hosts import format_endpoint
 from runlane.core.read_models import get_values
+from runlane.db.connection import Connection
+from runlane.db.pagination import MAX_LIMIT, Page, PageRequest
 from runlane.registry.inspection import queries
 from runlane.registry.inspection.attempts import AttemptDetail
 from runlane.registry.inspection.explain import JobDiagnosis
-from runlane.registry.inspection.queries import Job
+from runlane.registry.inspection.queries import Job, JobFilter
 from runlane.registry.jobs.elements import name_element
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, JobStatus, Priority
 from runlane.registry.runs import rerun
@@ -63,7 +67,15 @@ from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
 _MAX_RETRIED: Final = 1_000
 
 
-class MatchingJobs(JobQuery, ReasonRequest):
+class ListedJobs(JobQuery):
+    """The jobs of scans, or those of one run. A workflow's steps are on the page of their run."""
+
+    @property
+    def filters(self) -> JobFilter:
+        return replace(super().filters, only_scans=self.run is None)
+
+
+class MatchingJobs(ListedJobs, ReasonRequest):
     pass
 
 
@@ -113,31 +125,30 @@ def redirect_to_step(job: Job) -> Response:
     return redirect(f"{link_step(job.run_id, job.step_id).path}?job={job.id}")
 
 
-@page("/jobs", Permission.JOBS_READ, "Jobs")
+@page("/jobs", Permission.JOBS_READ, "Scan jobs")
 async def list_jobs(context: Context) -> View:
-    query = context.query(JobQuery)
+    query = context.query(ListedJobs)
     found = await rest.list_jobs(context.access, query)
-    filters = Filters(JobQuery, ["tool", "status", "retried", *ScopeParams.model_fields])
-    filters = await add_counts(context, filters, queries.count_jobs_by, "tool", "status")
-    bulk = [
-        "/jobs/retry-all",
-        *(
-            ["/jobs/cancel-all"]
-            if get_filters(context, JobQuery).keys() <= CancelJobs.model_fields.keys()
-            else []
-        ),
-    ]
     is_scan = True
     if query.run:
         with suppress(NotFound):
             run = await queries.get_run_summary(context.access.conn, context.access.workspace_id, query.run)
             is_scan = run.is_scan
-    empty = "No jobs yet. A run creates a job for each step, or for each host or element of a step."
+    scope = ScopeParams.model_fields if is_scan else ()
+    filters = Filters(ListedJobs, ["tool", "status", "retried", *scope])
+    filters = await add_counts(context, filters, queries.count_jobs_by, "tool", "status")
+    bulk = []
+    if is_scan and await _can_retry(context, query.filters):
+        bulk.append("/jobs/retry-all")
+    can_cancel = get_filters(context, JobQuery).keys() <= CancelJobs.model_fields.keys()
+    if can_cancel and await has_matches(context, ListedJobs, queries.list_jobs, "pending", "in_progress"):
+        bulk.append("/jobs/cancel-all")
+    empty = "No scan jobs yet. A workflow's steps are on the page of its run."
     columns = await _load_job_columns(context, found.items)
     return View(
-        "Jobs",
+        "Jobs" if query.run else "Scan jobs",
         [filters, Table(found.items, columns, empty=empty), Pager(found.next)],
-        actions=with_filters(context, JobQuery, *bulk) if found.items else (),
+        actions=with_filters(context, JobQuery, *bulk),
         tabs=run_tabs(query.run, is_scan=is_scan),
     )
 
@@ -243,10 +254,25 @@ async def rerun_job(context: Context, job_id: UUID) -> Form:
     return Form(f"Run {_describe_job(job)} again.", submit, model=RerunJob, fields=fields)
 
 
+async def _list_scan_jobs(
+    conn: Connection, workspace_id: UUID, filters: JobFilter, page: PageRequest
+) -> Page[Job]:
+    return await queries.list_jobs(conn, workspace_id, replace(filters, only_scans=True), page)
+
+
+async def _can_retry(context: Context, filters: JobFilter) -> bool:
+    """Return whether a matching scan job has failed and was not rerun. Among many, one is assumed to."""
+    if context.is_export or not select_statuses(context, JobStatus.FAILED):
+        return False
+    args = context.access.conn, context.access.workspace_id
+    failed = await _list_scan_jobs(*args, replace(filters, status=[JobStatus.FAILED]), PageRequest(MAX_LIMIT))
+    return bool(failed.next or await rerun.drop_replaced(*args, [job.id for job in failed.items]))
+
+
 @action("/jobs/retry-all", Permission.RUNS_WRITE, "Retry all failed")
 async def retry_matching(context: Context) -> Form:
     access = context.access
-    failed = await find_matches(context, JobQuery, queries.list_jobs, "failed")
+    failed = await find_matches(context, ListedJobs, _list_scan_jobs, "failed")
     ids = await rerun.drop_replaced(access.conn, access.workspace_id, failed)
 
     async def submit(body: MatchingJobs) -> Done:
@@ -263,9 +289,17 @@ async def retry_matching(context: Context) -> Form:
 @action("/jobs/cancel-all", Permission.JOBS_WRITE, "Cancel all unfinished", "danger")
 async def cancel_matching(context: Context) -> Form:
     statuses = select_statuses(context, "pending", "in_progress")
-    requests = [
-        parse(CancelJobs, get_filters(context, JobQuery) | {"status": [status]}) for status in statuses
-    ]
+    requests = []
+    for status in statuses:
+        given = get_filters(context, JobQuery) | {"status": [status]}
+        request = parse(CancelJobs, given)
+        if request.run:
+            requests.append(request)
+            continue
+        # Naming each tool spares the steps of workflows, which the list does not show.
+        args = context.access.conn, context.access.workspace_id, parse(ListedJobs, given).filters
+        tools = await queries.count_jobs_by(*args, "tool")
+        requests += [request.model_copy(update={"tool": tool_id}) for tool_id in sorted(tools)]
 
     async def submit(body: MatchingJobs) -> Done:
         operations = [
@@ -277,5 +311,5 @@ async def cancel_matching(context: Context) -> Form:
         more = "" if all(each.finished_at for each in operations) else " The rest follow in the background."
         return Done(f"Cancelled {plural(sum(each.changed for each in operations), 'job')}.{more}")
 
-    count = len(await find_matches(context, JobQuery, queries.list_jobs, *statuses))
+    count = len(await find_matches(context, ListedJobs, queries.list_jobs, *statuses))
     return confirm_matches(context, MatchingJobs, count, "Cancel", "unfinished job", submit)

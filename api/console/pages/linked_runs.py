@@ -7,7 +7,8 @@ from api.console.components import STATUS, Column, Lines, Link, Mono, Notice, Ta
 from api.console.formatting import clip, with_query
 from api.console.forms import validate
 from api.console.pages.jobs import format_result
-from api.console.pages.run_list import format_run_duration, link_run, load_run_columns
+from api.console.pages.run_list import BY_ATTENTION, format_run_duration, link_run, load_run_columns
+from api.console.pages.steps import list_unread_actions
 from api.console.routing import Context
 from api.dependencies import PageQuery
 from api.runs import routes as rest
@@ -22,7 +23,6 @@ from runlane.registry.inspection.queries import (
     get_runs,
     list_chain_neighbors,
 )
-from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs.search import summarize_input
 from runlane_sdk._engine.step_graph import WorkflowTool
 
@@ -30,13 +30,6 @@ MAX_CHILDREN: Final = 5
 MAX_UNREAD_VALUES: Final = 10
 _EARLIER_RUNS: Final = 4
 _MAX_VALUE_CHARS: Final = 200
-_BY_ATTENTION: Final = (
-    RunStatus.FAILED,
-    RunStatus.RUNNING,
-    RunStatus.ACCEPTED,
-    RunStatus.CANCELLED,
-    RunStatus.COMPLETED,
-)
 
 
 async def load_parent(context: Context, run: Run) -> Notice | None:
@@ -49,7 +42,16 @@ async def load_parent(context: Context, run: Run) -> Notice | None:
 def link_unsettled_child(run: RunDetail) -> Notice | None:
     if not run.unsettled_child_id:
         return None
-    return Notice(Link("A child workflow needs a decision. Open its run.", f"/runs/{run.unsettled_child_id}"))
+    link = Link("A child workflow needs a decision. Open its run.", f"/runs/{run.unsettled_child_id}")
+    return Notice(link, "warn")
+
+
+async def has_owing_child(context: Context, run: RunDetail) -> bool:
+    """Return whether a descendant owes an undo, which must run before the run can be rerun."""
+    if not run.unsettled_child_id:
+        return False
+    children = await get_runs(context.access.conn, context.access.workspace_id, [run.unsettled_child_id])
+    return any(child.owed_undos != child.held_undos for child in children.values())
 
 
 async def load_repetitions(context: Context, run: Run) -> Table | None:
@@ -62,7 +64,7 @@ async def load_repetitions(context: Context, run: Run) -> Table | None:
 
     def link(each: Run) -> Link:
         suffix = " (this run)" if each.id == run.id else ""
-        return Link(f"Run {each.iteration:,}{suffix}", f"/runs/{each.id}")
+        return Link(f"Iteration {each.iteration:,}{suffix}", f"/runs/{each.id}")
 
     def summarize(each: Run) -> str | None:
         result = results.get(each.id)
@@ -76,7 +78,7 @@ async def load_repetitions(context: Context, run: Run) -> Table | None:
     ]
     more = Link("List all", with_query("/runs", chain=run.chain_id))
     note = "The result of each run is the input of the next."
-    return Table(runs, columns, title="Repetitions", note=note, more=more, wrap=True, anchor="chain")
+    return Table(runs, columns, title="Iterations", note=note, more=more, wrap=True, anchor="chain")
 
 
 async def load_children(context: Context, run: RunDetail) -> Table | None:
@@ -85,7 +87,7 @@ async def load_children(context: Context, run: RunDetail) -> Table | None:
         return None
     args, children = (context.access.conn, context.access.workspace_id), RunFilter(parent_id=run.id)
     totals = await listing.count_by_status(*args, children)
-    statuses = [status for status in _BY_ATTENTION if status in totals]
+    statuses = [status for status in BY_ATTENTION if status in totals]
     rows: list[ListedRun] = []
     for status in statuses:
         if len(rows) < MAX_CHILDREN:
@@ -96,7 +98,13 @@ async def load_children(context: Context, run: RunDetail) -> Table | None:
         for status in statuses
     ]
     more = Link("All children", with_query("/runs", parent=run.id))
-    return Table(rows, await load_run_columns(context, rows), title="Children", note=counts, more=more)
+    return Table(
+        rows,
+        await load_run_columns(context, rows, names_parents=False),
+        title="Children",
+        note=counts,
+        more=more,
+    )
 
 
 async def load_unread_values(context: Context, run: RunDetail) -> Table | None:
@@ -113,9 +121,14 @@ async def load_unread_values(context: Context, run: RunDetail) -> Table | None:
         Column("Sent by", "sent_by", "s"),
         Column("Sent", "created_at", "xs"),
     ]
-    note = "Each run receives the oldest value of each step."
+    note = "Each run receives the oldest signal of each step."
+    buttons = []
     if run.closed_at:
         note = "Select their step to discard them, or its undo to compensate them."
+        if len(run.unread_values) == 1:  # Otherwise the buttons would not say which step they mean.
+            buttons = [path for step in run.steps for path in list_unread_actions(run, step)]
+    if buttons:
+        note = "No run has read these signals."
     if total > len(values):
         note += f" These are the first {len(values)} of {total:,}."
-    return Table(values, columns, title="Unread values", note=note)
+    return Table(values, columns, title="Unread signals", note=note, buttons=buttons)

@@ -2,6 +2,7 @@
 
 import re
 from functools import partial
+from typing import Final
 
 import pydantic
 
@@ -14,12 +15,18 @@ from api.notifications.schemas import InboxQuery, MarkRequest
 from api.schemas import RequestModel, ScopeParams
 from runlane.alerts.messages.model import EventSummary, get_event_path, get_subject_path
 from runlane.alerts.notifications import rules
-from runlane.alerts.notifications.model import NOTIFYING_TYPES, Preferences
+from runlane.alerts.notifications.model import NOTIFYING_TYPES, TOPIC_PREFIXES, Preferences
 from runlane.alerts.notifications.service import Notification
 from runlane.bridge import events
 from runlane.bridge.events.filters import describe_type, list_patterns
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk.event_filter import MinSeverity, TypePattern
+
+_TABS: Final = (
+    Link("All", "/notifications"),
+    Link("Workflows", "/notifications?topic=workflows"),
+    Link("Attack surface", "/notifications?topic=scans"),
+)
 
 
 class PreferencesForm(RequestModel):
@@ -47,14 +54,24 @@ async def list_notifications(context: Context) -> View:
         Column("Status", lambda row: Status("read" if row.read_at else "unread"), "s"),
         Column("Time", "occurred_at", "s"),
     ]
-    empty = "No notifications yet. New findings and failures appear here as they happen."
+    use = await context.load_use()
+    has_hosts = use.has_scans and query.topic != "workflows"
+    news = "New findings and failures" if has_hosts else "Failures and requests for approval"
+    empty = f"No notifications yet. {news} appear here as they happen."
     table = Table(found.items, columns, empty=empty, bulk=["/notifications/read"])
     newest = max((row.id for row in found.items), default=None)
-    actions = [f"/notifications/read-all?up_to={newest}"] if newest and not query.scope else []
+    actions = (
+        [f"/notifications/read-all?up_to={newest}"] if newest and not (query.scope or query.topic) else []
+    )
     return View(
         "Notifications",
-        [Filters(InboxQuery, ["unread", *ScopeParams.model_fields]), table, Pager(found.next)],
+        [
+            Filters(InboxQuery, ["unread", *(ScopeParams.model_fields if has_hosts else ())]),
+            table,
+            Pager(found.next),
+        ],
         actions=["/notifications/preferences", *actions],
+        tabs=_TABS if use.has_both else (),
     )
 
 
@@ -93,7 +110,10 @@ async def set_preferences(context: Context) -> Form:
             *member, Preferences(events.Severity(body.min_severity), tuple(body.muted_types))
         )
 
-    patterns = sorted({list_patterns(name)[0] for name in NOTIFYING_TYPES}, key=describe_type)
+    use = await context.load_use()
+    unused = TOPIC_PREFIXES["scans"] if use.has_workflows and not use.has_scans else ()
+    offered = {list_patterns(name)[0] for name in NOTIFYING_TYPES if not name.startswith(unused)}
+    patterns = sorted({*offered, *current.muted_types}, key=describe_type)
     choices = {pattern: humanize(describe_type(pattern).removesuffix(" *")) for pattern in patterns}
     fields = [
         Field("min_severity", "Minimum severity", default=current.min_severity),

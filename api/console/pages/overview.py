@@ -1,7 +1,7 @@
-"""The web console's home page: recent runs, those that need a person, what to fix and what was checked."""
+"""The console's two overviews, of workflows and of the attack surface. The home page shows the one in use."""
 
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 from uuid import UUID
 
@@ -20,22 +20,24 @@ from api.console.components import (
     Status,
     Table,
     View,
+    WorkflowPrompt,
 )
 from api.console.formatting import plural, relative_time, sentence, with_query
 from api.console.forms import parse, validate
+from api.console.halves import Half, build_tabs, list_halves
 from api.console.pages import findings
+from api.console.pages.failures import list_causes, to_parameters
 from api.console.pages.progress import chart_open_findings, count_severities
 from api.console.pages.projects import list_standings
 from api.console.pages.run_list import (
-    CREATE_WORKFLOW,
     get_run_status,
     get_start_path,
     link_run,
     load_recent_chart,
     load_run_columns,
 )
+from api.console.rendering import get_path
 from api.console.routing import Context, page
-from api.console.time_zones import to_parameter
 from api.health.model import list_failures
 from api.pauses.routes import list_pauses
 from api.runs.routes import list_runs
@@ -44,6 +46,7 @@ from api.work_items.schemas import WorkQuery
 from runlane.alerts.integrations.service import list_all_integrations
 from runlane.alerts.messages.model import get_subject_path
 from runlane.bridge.bus import dead_letters
+from runlane.core.names import RunKind
 from runlane.db.pagination import PageRequest
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES
 from runlane.inventory.lists.check_states import CheckState
@@ -55,13 +58,14 @@ from runlane.inventory.lists.finding_groups import (
 )
 from runlane.inventory.lists.host_summaries import count_states
 from runlane.inventory.lists.queries import InventoryFilter
-from runlane.inventory.scopes import Scope
 from runlane.inventory.statistics.progress import read_days_and_standings
 from runlane.inventory.statistics.summaries import count_unscanned_targets
 from runlane.registry.definitions.service import list_definition_names
-from runlane.registry.inspection.listing import ListedRun, count_runs, has_match
+from runlane.registry.inspection.listing import ListedRun, count_runs
 from runlane.registry.inspection.queries import RunFilter
-from runlane.registry.inspection.run_counts import count_needing_attention, get_recent_start
+from runlane.registry.inspection.run_counts import FailureCounts, count_failures, select_recent_failures
+from runlane.registry.inspection.waits import Wait
+from runlane.registry.inspection.workspace_use import WorkspaceUse
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
 from runlane.work.queries import count_items_by
@@ -76,54 +80,111 @@ _REASONS: Final = {CheckState.BLOCKED: "Firewall, login or limit", CheckState.NO
 
 @page("/", None, "Overview")
 async def show_overview(context: Context) -> View:
-    access = context.access
-    blocks: list[Block | None] = [Alerts([problem async for problem in _find_problems(context) if problem])]
-    has_runs = context.can(Permission.RUNS_READ)
-    runs = (await list_runs(access, validate(RunQuery, {"limit": _ROWS}))).items if has_runs else []
-    tasks = None
-    if runs:
-        reasons = await _count_reasons(context)
-        tasks = await _load_tasks(context, reasons)
-        blocks.append(await _load_run_figures(context, reasons))
-    surface_blocks = await _load_surface(context, tasks) if context.can(Permission.INVENTORY_READ) else []
-    if runs and not any(isinstance(each, Stats) for each in surface_blocks):
-        columns = await load_run_columns(context, runs)
-        blocks += [tasks, Table(runs, columns, title="Recent runs", more=Link("All runs", "/runs"))]
-    workflows = await list_definition_names(access.conn, access.workspace_id) if has_runs else {}
-    if runs or surface_blocks:
-        blocks += surface_blocks
-    elif workflows:
-        blocks.append(Notice(f"Nothing has run yet. You have {plural(len(workflows), 'workflow')} to start."))
-    elif access.principal.is_limited:
-        blocks.append(Notice("Your access is limited to projects, and they have no hosts."))
+    return await _show(context)
+
+
+@page(Half.WORKFLOWS, Permission.RUNS_READ, "Workflows")
+async def show_workflows(context: Context) -> View:
+    return await _show(context, Half.WORKFLOWS)
+
+
+@page(Half.SCANS, Permission.INVENTORY_READ, "Attack surface")
+async def show_scans(context: Context) -> View:
+    return await _show(context, Half.SCANS)
+
+
+async def _show(context: Context, half: Half | None = None) -> View:
+    use = await context.load_use()
+    halves = list_halves(context, use)
+    half = half or next(iter(halves), None)
+    alerts = Alerts([problem async for problem in _find_problems(context) if problem])
+    actions: list[str | None] = []
+    if half is Half.WORKFLOWS:
+        blocks, actions = await _load_workflows(context, use)
+    elif half is Half.SCANS:
+        blocks, actions = await _load_scans(context, use)
     elif context.can(Permission.RUNS_WRITE):
-        blocks += [ScanPrompt(), Notice([CREATE_WORKFLOW, "if you want to run your own code instead."])]
+        blocks = [Row([WorkflowPrompt(), ScanPrompt()])]
+    elif context.can(Permission.RUNS_READ) and use.has_scans:
+        blocks = [await _load_recent_runs(context, None)]
     else:
-        blocks.append(Notice("Nothing has run yet."))
-    badges = ["Only your projects" if access.principal.is_limited else None]
-    actions = ["/report", "/runs/new"] if surface_blocks else []
-    return View("Overview", blocks, badges=badges, actions=[get_start_path(workflows), *actions])
+        blocks = [Notice("Nothing has run yet.")]
+    return View(
+        "Overview",
+        [alerts, *blocks],
+        badges=["Only your projects" if context.access.principal.is_limited else None],
+        actions=actions,
+        tabs=build_tabs(halves, get_path(context.request), half),
+    )
 
 
-async def _load_surface(context: Context, tasks: Table | None) -> list[Block | None]:
-    """Return the sections about hosts and findings, if any. `tasks` is among them only beside the tiles."""
+async def _load_workflows(context: Context, use: WorkspaceUse) -> tuple[list[Block | None], list[str | None]]:
+    """Return the sections and the actions of the overview of workflows."""
     args = context.access.conn, context.access.workspace_id
+    workflows = await list_definition_names(*args)
+    actions = [get_start_path(workflows)]
+    kind: RunKind | None = "workflow" if use.has_scans else None
+    recent = await _load_recent_runs(context, kind) if use.has_workflow_runs else None
+    if not use.has_workflows:
+        return [WorkflowPrompt()], actions
+    failures = select_recent_failures(RunFilter(kind=kind))
+    counts = await count_failures(*args, failures)
+    # An approval or an undo belongs to a workflow, also if that workflow scans.
+    reasons = await _count_reasons(context, None, failures, counts)
+    tasks = await _load_tasks(context, reasons[:-1])
+    if not (recent and recent.rows):
+        start = Link(f"You have {plural(len(workflows), 'workflow')} to start.", "/workflows")
+        lead = "No workflow has run recently." if use.has_scans else "Nothing has run yet."
+        return [Notice(Lines(lead, start)), tasks, list_causes(counts, failures, _ROWS)], actions
+    is_open = [RunStatus.ACCEPTED, RunStatus.RUNNING]
+    open_runs = await count_runs(*args, RunFilter(kind=kind, status=is_open))
+    # Most workspaces never have the first three, so they get a tile only while they do.
+    shown = [*(each for each in reasons[:3] if each.count), *reasons[3:]]
+    tiles = [
+        Stat("Open runs", open_runs, with_query("/runs", kind=kind, status="accepted,running")),
+        *(Stat(sentence(each.text), each.count, each.path) for each in shown),
+    ]
+    chart = await load_recent_chart(context, kind=kind)
+    return [Row([Stats(tiles), chart]), tasks, list_causes(counts, failures, _ROWS), recent], actions
+
+
+async def _load_scans(context: Context, use: WorkspaceUse) -> tuple[list[Block | None], list[str | None]]:
+    """Return the sections and the actions of the overview of the attack surface."""
+    args = context.access.conn, context.access.workspace_id
+    kind: RunKind | None = "scan" if use.has_workflows else None
+    can_read_runs = context.can(Permission.RUNS_READ) and not context.access.principal.is_limited
+    tasks = None
+    if can_read_runs:
+        failures = select_recent_failures(RunFilter(kind=kind))
+        reasons = await _count_reasons(context, kind, failures, await count_failures(*args, failures))
+        tasks = replace(await _load_tasks(context, reasons), title="Scans that need you")
+    actions: list[str | None] = ["/report", "/runs/new"]
     checked, coverage = await _load_coverage(context)
-    if not coverage.rows:
-        return []
     is_checked = any(state is CheckState.CHECKED for state, *_ in coverage.rows)
-    if not is_checked and not await has_findings(*args):
-        return [coverage]  # Zeros would look like a clean result.
+    if not coverage.rows and context.access.principal.is_limited:
+        return [Notice("Your access is limited to projects, and they have no hosts.")], []
+    if not is_checked and not await has_findings(*args):  # Zeros would look like a clean result.
+        recent = await _load_recent_runs(context, kind) if can_read_runs else None
+        if coverage.rows:
+            return [tasks, recent, coverage], actions
+        prompt = ScanPrompt() if context.can(Permission.RUNS_WRITE) else Notice("No host is known yet.")
+        return [prompt, tasks, recent], []
     totals = await count_open_totals(*args, _OPEN.scope)
     days, standings = await read_days_and_standings(*args, _OPEN, _CHART_DAYS)
-    projects = list_standings(standings[:_ROWS])
-    worst = await _load_worst_findings(context, _ROWS if tasks and tasks.rows else _ROWS + 3)
+    worst = await _load_worst_findings(context, _ROWS + 3)
     return [
         await findings.warn_without_cve_data(context),
         Stats([*count_severities(totals, days), checked]),
-        Row([tasks, projects, worst, coverage] if tasks and tasks.rows else [worst, projects, coverage]),
+        Row([worst, list_standings(standings[:_ROWS]), coverage]),
+        tasks,
         chart_open_findings(days),
-    ]
+    ], actions
+
+
+async def _load_recent_runs(context: Context, kind: RunKind | None) -> Table:
+    runs = (await list_runs(context.access, validate(RunQuery, {"limit": _ROWS, "kind": kind}))).items
+    more = Link("All runs", with_query("/runs", kind=kind))
+    return Table(runs, await load_run_columns(context, runs), title="Recent runs", more=more)
 
 
 async def _load_worst_findings(context: Context, limit: int) -> Table:
@@ -178,45 +239,33 @@ class _Reason:
 
     text: str
     count: int
-    filters: dict[str, str]
+    filters: dict[str, str | None]
 
     @property
     def path(self) -> str:
         return with_query("/runs", **self.filters)
 
 
-async def _count_reasons(context: Context) -> list[_Reason]:
-    counts = await count_needing_attention(context.access.conn, context.access.workspace_id, Scope())
-    failed = {"status": "failed", "since": to_parameter(get_recent_start()), "was_rerun": "false"}
+async def _count_reasons(
+    context: Context, kind: RunKind | None, failures: RunFilter, counts: FailureCounts
+) -> list[_Reason]:
+    """Count the runs of a kind that need a person. The last reason is that of the `failures`."""
+
+    async def count(text: str, filters: RunFilter, **parameters: str) -> _Reason:
+        runs = await count_runs(context.access.conn, context.access.workspace_id, filters)
+        return _Reason(text, runs, {"kind": filters.kind, **parameters})
+
+    approvals = RunFilter(kind=kind, waits_for=[Wait.APPROVAL])
     return [
-        _Reason("with an owed undo", counts.owing_undo, {"owes_undo": "true"}),
-        _Reason("with unread signals", counts.with_unread, {"has_unread": "true"}),
-        _Reason(
-            "waiting for approval", counts.awaiting_approval, {"waits_for": "approval", "sort": "created_at"}
+        await count("with an owed undo", RunFilter(kind=kind, owes_undo=True), owes_undo="true"),
+        await count(
+            "with unknown pivots", RunFilter(kind=kind, has_unknown_pivot=True), has_unknown_pivot="true"
         ),
-        _Reason("blocked", counts.blocked, {"waits_for": "repair"}),
-        _Reason("failed this week", counts.failed, failed),
+        await count("with unread signals", RunFilter(kind=kind, has_unread=True), has_unread="true"),
+        await count("waiting for approval", approvals, waits_for="approval", sort="created_at"),
+        await count("blocked", RunFilter(kind=failures.kind, waits_for=[Wait.REPAIR]), waits_for="repair"),
+        _Reason("failed this week", counts.runs, to_parameters(failures)),
     ]
-
-
-async def _load_run_figures(context: Context, reasons: Sequence[_Reason]) -> Row | None:
-    """Return the tiles and the chart of runs, unless the recent and the open runs are only scans."""
-    args = context.access.conn, context.access.workspace_id
-    is_open = [RunStatus.ACCEPTED, RunStatus.RUNNING]
-    if not (
-        await has_match(*args, RunFilter(kind="workflow", since=get_recent_start()))
-        or await has_match(*args, RunFilter(kind="workflow", status=is_open))
-    ):
-        return None
-    # Most workspaces never have these two, so they get a tile only while they do.
-    shown = [*(each for each in reasons[:2] if each.count), *reasons[2:]]
-    tiles = [
-        Stat(
-            "Open runs", await count_runs(*args, RunFilter(status=is_open)), "/runs?status=accepted,running"
-        ),
-        *(Stat(sentence(each.text), each.count, each.path) for each in shown),
-    ]
-    return Row([Stats(tiles), await load_recent_chart(context)])
 
 
 async def _load_tasks(context: Context, reasons: Sequence[_Reason]) -> Table:
@@ -224,7 +273,7 @@ async def _load_tasks(context: Context, reasons: Sequence[_Reason]) -> Table:
     totals, runs = [], dict[UUID, ListedRun]()
     for reason in (each for each in reasons if each.count):
         values = reason.filters | {"limit": str(_RUNS_PER_REASON)}
-        asked = parse(RunQuery, {name: [value] for name, value in values.items()})
+        asked = parse(RunQuery, {name: [value] for name, value in values.items() if value})
         totals.append(Link(f"{reason.count:,} {reason.text}", reason.path))
         runs |= {run.id: run for run in (await list_runs(context.access, asked)).items}
 
@@ -246,7 +295,11 @@ async def _load_tasks(context: Context, reasons: Sequence[_Reason]) -> Table:
 def _list_actions(run: ListedRun) -> list[str]:
     if run.current_step_status is DisplayStatus.NEEDS_APPROVAL:
         return [f"/runs/{run.id}/steps/{run.current_step}/{verb}" for verb in ("refuse", "approve")]
-    can_rerun = run.closed_at and run.owed_undos == run.held_undos and not run.parent_id
+    if run.unknown_pivots:
+        return [f"/runs/{run.id}/steps/{run.unknown_pivots[0]}/record"]
+    is_continued = run.parent_id or run.next_id or run.successor_id
+    needs_decision = run.owed_undos != run.held_undos or run.unsettled_child_id
+    can_rerun = run.status is RunStatus.FAILED and not (is_continued or needs_decision)
     return [f"/runs/{run.id}/rerun-failed"] if can_rerun else []
 
 
@@ -269,9 +322,7 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
         # A step's failure is reported once, as its run's.
         failed = validate(WorkQuery, {"status": "failed", "standalone": True})
         items = await count_items_by(access.conn, access.workspace_id, failed.filters, "status")
-        yield report(
-            sum(items.values()), "failed", "work item", "failed", "/work-items?status=failed&standalone=true"
-        )
+        yield report(sum(items.values()), "failed", "work item", "failed", "/work-items?status=failed")
     if context.can(Permission.EVENTS_READ):
         letters = await dead_letters.count_open(access.conn, access.workspace_id)
         yield report(letters, "failed", "event", "could not be handled", "/dead-letters?status=open")

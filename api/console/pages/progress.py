@@ -23,6 +23,7 @@ from api.console.components import (
 )
 from api.console.formatting import with_query
 from api.console.forms import validate
+from api.console.halves import Half, build_tabs, list_halves
 from api.console.routing import Context, page
 from api.inventory.schemas import SearchText
 from api.schemas import RequestModel
@@ -77,7 +78,8 @@ async def show_progress(context: Context) -> View:
         Row([Facts(progress.total.ages, "Age of open findings"), _describe_balance(progress.total)]),
     ]
     report = with_query("/report", project=query.project, days=query.days)
-    return View("Progress", blocks, actions=[report], is_live=False)
+    tabs = build_tabs([*list_halves(context, await context.load_use()), Half.SCANS], "/progress", None)
+    return View("Progress", blocks, actions=[report], tabs=tabs, is_live=False)
 
 
 def _summarize(progress: Progress, project: str | None) -> list[Block]:

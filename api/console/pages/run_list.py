@@ -22,14 +22,16 @@ from api.console.components import (
     View,
 )
 from api.console.filters import get_filters, with_filters
-from api.console.formatting import elapsed
+from api.console.formatting import elapsed, with_query
 from api.console.forms import Done, Field, Form
+from api.console.halves import list_run_sections
 from api.console.pages.run_operations import link_progress
 from api.console.routing import Context, action, page
 from api.console.run_charts import RunChart
 from api.console.time_zones import get_zone
 from api.runs.schemas import RunFilters, RunQuery
 from api.schemas import RequestModel, ScopeParams
+from runlane.core.names import RunKind
 from runlane.db.pagination import PageRequest
 from runlane.inventory.lists import counts
 from runlane.registry.bulk import run_operations
@@ -46,16 +48,26 @@ from runlane.registry.inspection.run_counts import (
     get_recent_start,
 )
 from runlane.registry.inspection.waits import Wait
+from runlane.registry.inspection.workspace_use import WorkspaceUse
+from runlane.registry.lifecycle.blocked_reasons import BlockCode
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
 from runlane.workspaces.api_keys import Permission
 
 CREATE_WORKFLOW: Final = Link("Create a workflow", "/workflows")
 
+BY_ATTENTION: Final = (
+    RunStatus.FAILED,
+    RunStatus.RUNNING,
+    RunStatus.ACCEPTED,
+    RunStatus.CANCELLED,
+    RunStatus.COMPLETED,
+)
+
 _MAX_TARGETS: Final = 3
 _WAITS: Final[Mapping[str, str]] = {
     Wait.APPROVAL: "An approval",
-    Wait.VALUE: "A value to be sent",
+    Wait.VALUE: "A signal",
     Wait.TIME: "A set time",
     Wait.RETRY: "A retry",
     Wait.WORKER: "A worker",
@@ -91,6 +103,8 @@ def get_run_status(run: DescribedRun) -> Status:
         return Status("outcome_unknown")
     if run.owed_undos != run.held_undos:
         return Status("undo_owed")
+    if run.status is RunStatus.ACCEPTED and any(each.code is BlockCode.TURN for each in run.blocked_reasons):
+        return Status(DisplayStatus.QUEUED)
     if not run.closed_at and run.current_step_status in _OPEN_STATUSES:
         return Status(str(run.current_step_status))
     return Status(run.status)
@@ -116,22 +130,41 @@ def _name_targets(values: list[str]) -> str:
     return ", ".join(values[:_MAX_TARGETS]) + (" and more" if values[_MAX_TARGETS:] else "")
 
 
-async def load_run_columns(context: Context, runs: Sequence[ListedRun]) -> list[Column]:
+async def load_run_columns(
+    context: Context, runs: Sequence[ListedRun], *, names_parents: bool = True
+) -> list[Column]:
     """Return the columns for these runs. Findings get their own only if all of the runs are scans."""
     args = context.access.conn, context.access.workspace_id
     targets = await queries.get_first_targets(*args, [run.id for run in runs], limit=_MAX_TARGETS + 1)
     scan_ids = [run.id for run in runs if run.is_scan and context.can(Permission.INVENTORY_READ)]
     seen = await counts.count_seen(*args, scan_ids) if scan_ids else {}
+    parent_ids = list({run.parent_id for run in runs if run.parent_id and names_parents})
+    parents = await queries.get_runs(*args, parent_ids) if parent_ids else {}
 
     def identify(run: ListedRun) -> Lines:
         details = (
-            f"Run {run.iteration:,}" if run.chain_id else None,
-            "Child" if run.parent_id else None,
+            f"Iteration {run.iteration:,}" if run.chain_id else None,
             _name_targets(targets[run.id]),
             run.input_summary,
-            f"by {run.created_by or run.trigger}",
+            None if run.parent_id else f"by {run.started_by}",
         )
-        return Lines(link_run(run), " · ".join(each for each in details if each and each != run.name))
+        note = " · ".join(each for each in details if each and each != run.name)
+        return Lines(
+            link_run(run), Lines(note or None, relatives) if (relatives := link_relatives(run)) else note
+        )
+
+    def link_relatives(run: ListedRun) -> list[Link]:
+        links = [
+            Link(
+                f"{count:,} {status} {'child' if count == 1 else 'children'}",
+                with_query("/runs", parent=run.id, status=status),
+            )
+            for status in BY_ATTENTION
+            if (count := run.children.get(status))
+        ]
+        if run.parent_id and (parent := parents.get(run.parent_id)):
+            links.insert(0, Link(f"Child of {link_run(parent).text}", f"/runs/{parent.id}"))
+        return links
 
     def link_findings(run: ListedRun) -> SeverityCounts | None:
         if run.id not in scan_ids:
@@ -151,9 +184,11 @@ async def load_run_columns(context: Context, runs: Sequence[ListedRun]) -> list[
             Column("ID", "id"),
             Column("Key", "key"),
             Column("Input", "input_summary"),
-            Column("Started by", lambda run: run.created_by or run.trigger),
+            Column("Started by", "started_by"),
             Column("Progress", "status_text"),
         ]
+        if any(run.error_type for run in runs):
+            middle += [Column("Failed step", "failed_step"), Column("Error type", "error_type")]
         if any(targets.values()):
             middle.append(Column("Targets", lambda run: _name_targets(targets[run.id])))
         if scan_ids:
@@ -189,16 +224,20 @@ async def list_runs(context: Context) -> View:
         runs,
         await load_run_columns(context, runs),
         empty="No runs yet. Each run of a workflow appears here, with what it is doing.",
-        bulk=["/runs/rerun-failed", "/runs/rerun", "/runs/cancel"],
+        bulk=_list_row_actions(runs),
     )
     if context.is_export:  # It finds the table by its position.
         return View("Runs", [None, None, None, None, table, Pager(found.next)])
 
-    workflows, has_scans = await list_definition_names(*args), await listing.uses_scans(*args)
+    workflows = await list_definition_names(*args)
+    use = await context.load_use()
+    tabs = list_run_sections(use)
     totals = add_up(intervals)
     bulk = [path for what, path in _BULK_PATHS.items() if totals.keys() & what.select_statuses(asked.filters)]
+    if filters.parent_id:  # Only a rerun of its failed steps resumes a parent's children.
+        bulk = [path for path in bulk if path != _BULK_PATHS[RunAction.RERUN]]
     actions = [get_start_path(workflows)]
-    if has_scans:  # The last one is the main button.
+    if use.has_scans:  # The last one is the main button.
         scanning = ["/runs/import", "/runs/new"]
         actions = [*actions, *scanning] if all(run.is_scan for run in found.items) else [*scanning, *actions]
     if asked.filters.is_empty and not totals:
@@ -207,9 +246,11 @@ async def list_runs(context: Context) -> View:
             Link("scan a target", "/runs/new"),
             Link("import results", "/runs/import"),
         ]
-        return View("Runs", [table, None if any(actions) else Notice(first_steps)], actions=actions)
+        return View(
+            "Runs", [table, None if any(actions) else Notice(first_steps)], actions=actions, tabs=tabs
+        )
     blocks = [
-        await _load_filters(context, filters, list(workflows.values()), has_scans=has_scans),
+        await _load_filters(context, filters, list(workflows.values()), use),
         RunChart(
             _select_statuses(intervals, filters), {**get_filters(context, RunFilters), "sort": asked.sort}
         ),
@@ -227,7 +268,20 @@ async def list_runs(context: Context) -> View:
         table,
         Pager(found.next),
     ]
-    return View("Runs", blocks, actions=actions, is_live=not filters.search)  # A search reads every run.
+    # A search reads every run, so it is not repeated.
+    return View("Runs", blocks, actions=actions, tabs=tabs, is_live=not filters.search)
+
+
+def _list_row_actions(runs: Sequence[ListedRun]) -> list[str]:
+    """Return the actions on selected rows, without those that every one of these runs would refuse."""
+    repeatable = [run for run in runs if run.closed_at and not (run.successor_id or run.parent_id)]
+    has_failure = any(run.status is not RunStatus.COMPLETED or run.current_step for run in repeatable)
+    is_possible = {
+        "/runs/rerun-failed": has_failure or any(run.owed_undos for run in runs),
+        "/runs/rerun": repeatable,
+        "/runs/cancel": any(not run.closed_at for run in runs),
+    }
+    return [path for path, is_offered in is_possible.items() if is_offered]
 
 
 def _skip_empty_intervals(filters: RunFilter, intervals: Sequence[Interval]) -> RunFilter:
@@ -247,11 +301,13 @@ def _select_statuses(intervals: list[Interval], filters: RunFilter) -> list[Inte
     return selected if add_up(selected) else []
 
 
-async def load_recent_chart(context: Context, workflow: str | None = None) -> RunChart:
-    """Chart the runs of the last days, of one workflow or of all."""
-    filters = RunFilter(workflow=workflow, since=get_recent_start())
+async def load_recent_chart(
+    context: Context, workflow: str | None = None, kind: RunKind | None = None
+) -> RunChart:
+    """Chart the runs of the last days, of one workflow or kind, or of all."""
+    filters = RunFilter(workflow=workflow, kind=kind, since=get_recent_start())
     intervals = await count_over_time(context.access.conn, context.access.workspace_id, filters, get_zone())
-    return RunChart(intervals, {"workflow": workflow}, f"Runs of the last {RECENT_DAYS} days")
+    return RunChart(intervals, {"workflow": workflow, "kind": kind}, f"Runs of the last {RECENT_DAYS} days")
 
 
 async def _put_exact_key_first(
@@ -266,13 +322,18 @@ async def _put_exact_key_first(
 
 
 async def _load_filters(
-    context: Context, asked: RunFilter, workflows: Sequence[str], *, has_scans: bool
+    context: Context, asked: RunFilter, workflows: Sequence[str], use: WorkspaceUse
 ) -> Filters:
-    names = ["search", "workflow", "waits_for", "since", "until", "status", "started_by"]
-    names += ["owes_undo", "has_unread"]
+    names = ["search", *(["workflow"] if workflows else []), "waits_for", "since", "until", "status"]
+    names += ["started_by", "error_type", "failed_step"]
+    if use.has_workflows:
+        names += ["release", "owes_undo", "has_unknown_pivot", "has_unread", "with_children"]
+    if use.has_scans:
+        names += ["kind", *ScopeParams.model_fields]
     filters = Filters(
         RunQuery,
-        [*names, "kind", *ScopeParams.model_fields] if has_scans else names,
+        names,
+        {"owes_undo": "Owes an undo", "has_unread": "Has unread signals", "started_by": "On behalf of"},
         choices={"workflow": {name: name for name in workflows}, "waits_for": _WAITS},
         placeholder="Search by key, ID or input",
     )

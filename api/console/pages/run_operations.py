@@ -1,5 +1,6 @@
 """Console actions that cancel or rerun many runs, and the page that follows such an operation."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 from uuid import UUID
@@ -79,11 +80,18 @@ async def _confirm_matching(context: Context, what: RunAction) -> Form:
         shown.append(Field("until", kind="hidden", default=plan.until.isoformat()))
     return replace(
         form,
-        text=f"{form.text} {wording.effect}",
+        text=" ".join([form.text, wording.effect, *_explain_rerun(what, filters)]),
         model=MatchingRuns,
         fields=[*shown, *form.fields],
         button=f"{wording.verb} {plural(plan.matched, 'run')}",
     )
+
+
+def _explain_rerun(what: RunAction, filters: RunFilter) -> Iterator[str]:
+    if what is RunAction.RERUN_FAILED and (filters.workflow or filters.parent_id):
+        yield "A child is rerun through its parent."
+    if what is not RunAction.CANCEL:
+        yield "A run whose pivot has an unknown outcome is skipped and listed."
 
 
 def _confirm_selected(context: Context, what: RunAction) -> Form:
@@ -102,6 +110,7 @@ async def cancel_matching(context: Context) -> Form:
 
 
 @action("/runs/rerun-all-failed", Permission.RUNS_WRITE, "Rerun all failed")
+@action("/runs/rerun-cause", Permission.RUNS_WRITE, "Rerun these runs")
 async def rerun_matching_failures(context: Context) -> Form:
     return await _confirm_matching(context, RunAction.RERUN_FAILED)
 

@@ -32,6 +32,7 @@ from api.console.formatting import as_text, duration, humanize, plural, precise_
 from api.console.forms import REASON, Done, Field, Form, scope_fields, validate
 from api.console.graph_layout import lay_out, link_step
 from api.console.pages.linked_runs import (
+    has_owing_child,
     link_unsettled_child,
     load_children,
     load_parent,
@@ -42,6 +43,7 @@ from api.console.pages.run_list import format_run_duration, get_run_status
 from api.console.pages.scan_form import INPUT, NO_REUSE, build_start_form
 from api.console.pages.steps import (
     describe_suppliers,
+    get_principal,
     list_steps,
     load_step,
     load_time_bars,
@@ -162,7 +164,8 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
         is_continued = (
             run.successor_id or run.next_id or run.parent_id
         )  # A parent's rerun resumes its children.
-        if not (is_continued or run.thinned_at) and run.owed_undos == run.held_undos:
+        is_owing = run.owed_undos != run.held_undos or await has_owing_child(context, run)
+        if not (is_continued or run.thinned_at or is_owing):
             actions += [] if run.held_undos else [f"{path}/rerun"]
             has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
             if run.status is RunStatus.FAILED or has_failed_task:
@@ -286,6 +289,16 @@ def _name_longest_phase(run: RunDetail, bars: Mapping[str, TimeBar]) -> Link | N
     return Link(f"{step_id}: {text}", f"/runs/{run.id}#steps")
 
 
+def _link_starter(run: RunDetail) -> Link | str:
+    if run.trigger == "schedule" and run.schedule_id:
+        return Link(run.started_by, f"/schedules/{run.schedule_id}")
+    if run.trigger == "parent":
+        return Link(run.started_by, f"/runs/{run.parent_id}")
+    if run.trigger == "repeat":
+        return Link(run.started_by, f"/runs/{run.previous_id}")
+    return Link(run.started_by, f"/events/{run.event_id}") if run.event_id else run.started_by
+
+
 def _describe_run(context: Context, run: RunDetail, bars: Mapping[str, TimeBar]) -> Facts:
     targets: list[object] = [
         Link(value, f"/targets/{key}") for key, value in zip(run.targets, run.target_values, strict=False)
@@ -297,9 +310,8 @@ def _describe_run(context: Context, run: RunDetail, bars: Mapping[str, TimeBar])
         and Link(f"Version {run.definition_version}", f"/workflows/{run.definition_id}"),
         "Release": run.release and Link(run.release, "/workflows/releases"),
         "Targets": targets,
-        "Started by": Link(run.created_by, f"/events/{run.event_id}")
-        if run.event_id
-        else run.created_by or run.trigger,
+        "Started by": _link_starter(run),
+        "On behalf of": get_principal(run),
         "Supplied by": describe_suppliers(run),
         "Created": run.created_at,
         "Duration": format_run_duration(run),

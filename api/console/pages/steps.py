@@ -27,7 +27,7 @@ from api.console.components import (
 )
 from api.console.formatting import clip, elapsed, plural, with_query
 from api.console.forms import Done, Field, Form, invalid_fields, validate
-from api.console.graph_layout import describe_modifiers, get_step_status, link_step
+from api.console.graph_layout import describe_modifiers, get_description, get_step_status, link_step
 from api.console.pages.jobs import format_result
 from api.console.pages.work_items import list_attempts
 from api.console.routing import Context, action
@@ -160,7 +160,9 @@ async def load_step(context: Context, run: RunDetail, step: Step) -> list[Block 
         if job and job.call and (job.status, job.display_status) == (JobStatus.IN_PROGRESS, "blocked"):
             actions.append(f"/work-items/{job.call.work_item_id}/release")
     text = None if is_in_summary(run, step) else _omit_obvious(step)
-    return [Heading(step.name, get_step_status(step), text, notes, actions), *blocks]
+    description = get_description(step)
+    title = step.step_id if description else step.name
+    return [Heading(title, get_step_status(step), text, notes, actions, description), *blocks]
 
 
 def _list_step_actions(context: Context, run: RunDetail, step: Step) -> list[str]:
@@ -173,15 +175,21 @@ def _list_step_actions(context: Context, run: RunDetail, step: Step) -> list[str
         verbs.append("retry")
     if run.closed_at and step.step_id in run.owed_undos:
         verbs += ["settle", "undo"]
-    is_last = run.closed_at and not (run.next_id or run.successor_id)
-    if is_last and step.step_id in run.unread_values:
-        verbs.append("discard")
-    is_value_undo = step.condition is Condition.UNDO and step.needs[0] in run.unread_values
-    if is_last and is_value_undo and not (run.owed_undos or step.settlement):
-        verbs.append("undo")
     if step.step_id in run.unknown_pivots:
         verbs.append("record")
-    return [f"{link_step(run.id, step.step_id).path}/{verb}" for verb in verbs]
+    path = link_step(run.id, step.step_id).path
+    return [*list_unread_actions(run, step), *(f"{path}/{verb}" for verb in verbs)]
+
+
+def list_unread_actions(run: RunDetail, step: Step) -> list[str]:
+    """Return the action by which a step can deal with the unread signals of an ended loop, if any."""
+    if not run.closed_at or run.next_id or run.successor_id:
+        return []
+    path = link_step(run.id, step.step_id).path
+    if step.step_id in run.unread_values:
+        return [f"{path}/discard"]
+    is_value_undo = step.condition is Condition.UNDO and step.needs[0] in run.unread_values
+    return [f"{path}/undo"] if is_value_undo and not (run.owed_undos or step.settlement) else []
 
 
 def _describe_job(context: Context, step: Step, job: StepJobDetail, release: str | None) -> list[Block]:
@@ -276,7 +284,8 @@ async def _describe_approval(context: Context, run: RunDetail, step_id: str) -> 
             f"Finding {number}" if number > 1 else "Finding": Link(each.summary, f"/findings/{each.id}")
             for number, each in enumerate(approval.findings, 1)
         },
-        "Started by": run.created_by or run.trigger,
+        "Started by": run.started_by,
+        "On behalf of": get_principal(run),
         "Supplied by": describe_suppliers(run),
         "Input": Mono(format_result(approval.input)) if approval.input else None,
     }
@@ -290,6 +299,11 @@ async def _describe_approval(context: Context, run: RunDetail, step_id: str) -> 
             f"{step.run} {encode_json(step.config)}" if step.config else step.run
         )
     return Facts(facts, "What this approval covers")
+
+
+def get_principal(run: RunDetail) -> str | None:
+    """Name the person or key on whose behalf a run acts, if something else has started it."""
+    return None if run.started_by in (run.created_by, f"{run.created_by} (rerun)") else run.created_by
 
 
 def describe_suppliers(run: RunDetail) -> str | None:

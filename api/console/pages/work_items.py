@@ -31,11 +31,13 @@ from api.console.filters import (
     add_counts,
     confirm_matches,
     find_matches,
+    has_matches,
     split_batches,
     with_filters,
 )
 from api.console.formatting import elapsed, plural, reveal_controls
 from api.console.forms import IDS, REASON, Done, Form, get_selection, report_bulk
+from api.console.halves import list_run_sections
 from api.console.pages.jobs import redirect_to_step
 from api.console.routing import Context, action, page
 from api.jobs.routes import get_job
@@ -53,7 +55,7 @@ from runlane.registry.inspection.queries import Job
 from runlane.work import queries
 from runlane.work.admin import CHUNK_SIZE
 from runlane.work.model import AttemptOutcome
-from runlane.work.queries import WorkAttempt, WorkItem, WorkItemDetail
+from runlane.work.queries import ItemFilter, WorkAttempt, WorkItem, WorkItemDetail
 from runlane.work.states import ENDED, SKIPPED, WorkStatus
 from runlane.workspaces.api_keys import Permission
 
@@ -69,13 +71,22 @@ _OUTCOMES: Final = {
 """The outcomes of attempts that people know by another word."""
 
 
-class MatchingItems(WorkQuery, ReasonRequest):
+class ListedItems(WorkQuery):
+    """The items outside runs. Those of steps are on the page of their run, unless a filter names them."""
+
+    @property
+    def filters(self) -> ItemFilter:
+        is_named = self.kind or self.label or self.key
+        return replace(super().filters, is_standalone=self.standalone or not is_named)
+
+
+class MatchingItems(ListedItems, ReasonRequest):
     pass
 
 
 @page("/work-items", Permission.WORK_ITEMS_READ, "Work items")
 async def list_items(context: Context) -> View:
-    found = await rest.list_work_items(context.access, context.query(WorkQuery))
+    found = await rest.list_work_items(context.access, context.query(ListedItems))
     columns = [
         replace(STATUS, value=_get_status),
         _KIND,
@@ -84,12 +95,26 @@ async def list_items(context: Context) -> View:
         Column("Attempts", "attempts", "xs"),
         Column("Created", "created_at", "xs", sort="created_at"),
     ]
-    empty = "No work items yet. Background work from Runlane and your applications appears here."
-    table = Table(found.items, columns, empty=empty, bulk=["/work-items/retry"])
-    bulk = with_filters(context, WorkQuery, "/work-items/retry-all", "/work-items/cancel-all")
-    filters = Filters(WorkQuery, ["kind", "label", "status", "queue", "standalone"])
+    empty = "No work items yet. Tasks that you enqueue appear here. A workflow's steps are on its run's page."
+    can_retry = await has_matches(_without_steps(context), ListedItems, queries.list_items, WorkStatus.FAILED)
+    table = Table(found.items, columns, empty=empty, bulk=["/work-items/retry"] if can_retry else ())
+    bulk = ["/work-items/retry-all"] if can_retry else []
+    if await has_matches(
+        context, ListedItems, queries.list_items, *sorted(set(WorkStatus).difference(ENDED))
+    ):
+        bulk.append("/work-items/cancel-all")
+    filters = Filters(ListedItems, ["kind", "label", "status", "queue"])
     filters = await add_counts(context, filters, queries.count_items_by, "status")
-    return View("Work items", [filters, table, Pager(found.next)], actions=bulk if found.items else ())
+    return View(
+        "Work items",
+        [filters, table, Pager(found.next)],
+        actions=with_filters(context, WorkQuery, *bulk),
+        tabs=list_run_sections(await context.load_use()),
+    )
+
+
+def _without_steps(context: Context) -> Context:
+    return replace(context, values={**context.values, "standalone": ["true"]})
 
 
 @page("/work-items/{item_id:uuid}", Permission.WORK_ITEMS_READ)
@@ -272,8 +297,7 @@ async def release_item(context: Context, item_id: UUID) -> Form:
 @action("/work-items/retry-all", Permission.WORK_ITEMS_WRITE, "Retry all failed")
 async def retry_matching(context: Context) -> Form:
     failed = await find_matches(context, MatchingItems, queries.list_items, WorkStatus.FAILED)
-    standalone = replace(context, values={**context.values, "standalone": ["true"]})
-    ids = await find_matches(standalone, MatchingItems, queries.list_items, WorkStatus.FAILED)
+    ids = await find_matches(_without_steps(context), MatchingItems, queries.list_items, WorkStatus.FAILED)
 
     async def submit(body: MatchingItems) -> Done:
         requests = [

@@ -29,6 +29,7 @@ from api.console.components import (
 )
 from api.console.formatting import plural, precise_duration, with_query
 from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fields, validate
+from api.console.pages.failures import list_causes
 from api.console.pages.releases import load_release_blocks
 from api.console.pages.run_list import load_recent_chart, load_run_columns
 from api.console.pages.scan_form import INPUT, SCAN_TYPES, build_start_form, describe_missing_programs
@@ -47,7 +48,8 @@ from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import MAX_SOURCE_BYTES
 from runlane.registry.definitions.service import MAX_VERSIONS, SavedDefinition, read_definition
 from runlane.registry.definitions.warnings import list_warnings
-from runlane.registry.inspection.run_counts import RECENT_DAYS
+from runlane.registry.inspection.queries import RunFilter
+from runlane.registry.inspection.run_counts import RECENT_DAYS, count_failures, select_recent_failures
 from runlane.registry.inspection.workflow_summaries import RunStatistics, WorkflowSummary
 from runlane.registry.releases.queries import list_release_warnings
 from runlane.scanning.catalog import TOOLS
@@ -55,6 +57,7 @@ from runlane.workspaces.api_keys import Permission
 from runlane_sdk._engine.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WORKFLOW_TOOLS
 
 RECENT_RUNS: Final = 10
+MAX_CAUSES: Final = 10
 
 _HELP: Final = (
     "Each entry under “jobs” is a step: “run” says what it does, “needs” names the steps before it and "
@@ -172,7 +175,10 @@ async def list_workflows(context: Context) -> View:
         note=await describe_missing_programs(context),
         has_export=False,
     )
-    blocks = [*await _load_notices(context), saved, *await load_release_blocks(context), builtin]
+    blocks = [*await _load_notices(context), saved, *await load_release_blocks(context)]
+    use = await context.load_use()
+    if use.has_scans or not use.has_workflows:
+        blocks.append(builtin)
     return View("Workflows", blocks, actions=["/workflows/new"])
 
 
@@ -264,11 +270,18 @@ async def _load_blocks(
         Row([_build_stats(workflow), await load_recent_chart(context, workflow.name)])
         if workflow.statistics.runs
         else None,
+        await _load_failures(context, workflow) if workflow.statistics.failed else None,
         *await _load_graph(context, workflow),
         recent,
         Row([triggers, *beside_triggers]),
         Text("Definition", _as_yaml(workflow.body), is_folded=True),
     ]
+
+
+async def _load_failures(context: Context, workflow: WorkflowSummary) -> Table:
+    failures = select_recent_failures(RunFilter(workflow=workflow.name))
+    counts = await count_failures(context.access.conn, context.access.workspace_id, failures)
+    return list_causes(counts, failures, MAX_CAUSES)
 
 
 def _build_stats(workflow: WorkflowSummary) -> Stats:

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Final
+from typing import Final, Literal, TypeAlias
 from uuid import UUID
 
 from runlane.bridge.events import EVENT_CATALOG, EVENT_POLICY, BusEvent, Lane, Severity, is_subscribed
@@ -41,6 +41,14 @@ PERSONAL_TYPES: Final = frozenset(
 
 TEAM_TYPES: Final = ("asset.*", "vulnerability.*", "project.summarized")
 """The events that a member who is limited to projects gets, if they are about these projects."""
+
+Topic: TypeAlias = Literal["workflows", "scans"]
+
+TOPIC_PREFIXES: Final[Mapping[Topic, tuple[str, ...]]] = {
+    "workflows": ("work_item.", "application."),
+    "scans": ("asset.", "vulnerability.", "target.", "project.", "network.", "scan.unanswered"),
+}
+"""The starts of the event types that belong to only one topic. An event of a run has its run's topic."""
 
 DIGEST_IDLE: Final = timedelta(minutes=1)
 """A digest closes when it has received no event for this long."""

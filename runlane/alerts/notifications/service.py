@@ -13,7 +13,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from pydantic import computed_field
-from sqlalchemy import and_, delete, select, update
+from sqlalchemy import and_, delete, or_, select, update
 
 from runlane.alerts.messages.model import DigestEntry, add_count, describe_unlisted
 from runlane.alerts.messages.scopes import limit_envelopes
@@ -25,7 +25,9 @@ from runlane.alerts.notifications.model import (
     MAX_DIGEST_AGE,
     MAX_DIGEST_IDS,
     PERSONAL_TYPES,
+    TOPIC_PREFIXES,
     Audience,
+    Topic,
     count_within_row_limit,
     digest_key,
     get_cause,
@@ -50,10 +52,11 @@ from runlane.core import names
 from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.project_limits import whole_workspace
 from runlane.db.query import Condition
-from runlane.db.tables import notifications
+from runlane.db.tables import job_histories, notifications
 from runlane.inventory.event_filters import SEARCH_CHUNK_SIZE, locate_events, select_events
 from runlane.inventory.merging.upserts import to_json
 from runlane.inventory.scopes import Scope, resolve_scope
@@ -185,6 +188,7 @@ async def list_inbox(
     page: PageRequest,
     *,
     only_unread: bool,
+    topic: Topic | None = None,
 ) -> Page[Notification]:
     """List a recipient's notifications about the hosts of a scope, or raise the errors of `resolve_scope`."""
     wanted = EventFilter(scope=await resolve_scope(conn, workspace_id, scope, discovered=True))
@@ -192,11 +196,23 @@ async def list_inbox(
     statement = select(notifications).where(_in_inbox(workspace_id, recipient))
     if only_unread:
         statement = statement.where(_IS_UNREAD)
+    if topic:
+        statement = statement.where(~_is_about("scans" if topic == "workflows" else "workflows"))
     async with whole_workspace(conn):  # The inbox was filled within the member's limit.
         if scope:
             found = await _find_matches(conn, workspace_id, statement, wanted, page)
             statement = statement.where(query.any_of(notifications.c.id, found))
         return await fetch_page(conn, statement, ORDERS, page, Notification)
+
+
+def _is_about(topic: Topic) -> Condition:
+    """Build the condition for one topic. Notifications about the installation itself have neither."""
+    run = job_histories.c
+    is_workflow = run.kind == names.TASKS_KIND
+    runs = select(run.id).filter_by(id=notifications.c.run_id)
+    runs = runs.where(is_workflow if topic == "workflows" else ~is_workflow).suffix_with(AS_LOOKUP)
+    types = (notifications.c.type.startswith(prefix, autoescape=True) for prefix in TOPIC_PREFIXES[topic])
+    return or_(*types, runs.exists())
 
 
 async def _find_matches(

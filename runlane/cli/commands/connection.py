@@ -27,6 +27,7 @@ from runlane.core.names import CONSOLE_PATH
 
 _ATTENTION: Final = {
     "owing_undo": ("OWING AN UNDO", "--owes-undo"),
+    "with_unknown_pivot": ("WITH UNKNOWN PIVOTS", "--has-unknown-pivot"),
     "with_unread": ("WITH UNREAD SIGNALS", "--has-unread"),
     "awaiting_approval": ("AWAITING APPROVAL", "--waits-for approval"),
     "blocked": ("BLOCKED RUNS", "--waits-for repair"),
@@ -83,9 +84,10 @@ def status(scope: Json, as_json: JsonFlag = False) -> None:
     runs = {}
     if found.get("runs_needing_attention"):
         runs = get_field(found, "runs_needing_attention", dict[str, int])
+    has_scans = found.get("has_scans", True)
     fields = [
         ("CONSOLE", found["console_url"]),
-        *((name.upper(), found[name]) for name in ("targets", "hosts", "services")),
+        *((name.upper(), found[name]) for name in ("targets", "hosts", "services") if has_scans),
         *([("WORKFLOWS", name_workflows(workflows))] if workflows else []),
         ("OPEN RUNS", found["runs_open"]),
         *(
@@ -93,7 +95,10 @@ def status(scope: Json, as_json: JsonFlag = False) -> None:
             for reason, (heading, options) in _ATTENTION.items()
             if runs.get(reason)
         ),
-        ("LAST SCAN", found["scanned_at"] or "never"),
-        ("OPEN FINDINGS", ", ".join(reversed(counts)) or "none known"),
     ]
+    if has_scans:
+        fields.append(("LAST SCAN", found["scanned_at"] or "never"))
+        fields.append(("OPEN FINDINGS", ", ".join(reversed(counts)) or "none known"))
     print_resource(found, fields, as_json=as_json)
+    if not (as_json or has_scans or workflows or found["runs_open"] or any(runs.values())):
+        note("Load your workflows with `runlane up --app MODULE`, or scan with `runlane scan TARGET`.")

@@ -6,7 +6,7 @@ import typer
 
 from runlane.cli.client import Json, open_client
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Limit, Sort, scope_query, with_scope
+from runlane.cli.options import JsonFlag, Limit, Sort, scope_query, with_scope, without_none
 from runlane.cli.output import Column, Listing, print_list, print_result
 
 app = typer.Typer(no_args_is_help=True, help="Read your notifications.")
@@ -26,13 +26,15 @@ AllFlag = Annotated[bool, typer.Option("--all", help="Select all your notificati
 def list_notifications(
     scope: Json,
     unread: Annotated[bool, typer.Option("--unread", help="Show only unread notifications.")] = False,
+    topic: Annotated[str | None, typer.Option(help="Show only one topic: workflows or scans.")] = None,
     limit: Limit = 50,
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
     """List your notifications, newest first. With --json, digests include their most severe findings."""
     print_list(
-        Listing(PATH, COLUMNS, limit, sort, as_json), {"unread": str(unread).lower(), **scope_query(scope)}
+        Listing(PATH, COLUMNS, limit, sort, as_json),
+        {"unread": str(unread).lower(), **without_none(topic=topic), **scope_query(scope)},
     )
 
 

@@ -56,6 +56,7 @@ from runlane.cli.run_selection import (
     RunFilters,
     Yes,
     apply_to_matches,
+    count_children,
     require_run_or_filters,
     with_run_filters,
 )
@@ -68,6 +69,7 @@ PATH = "/v1/runs"
 LIST_COLUMNS = (
     Column("ID", "id"), Column("RUN", "name"), Column("STATUS", "status"), Column("KEY OR INPUT", "label"),
     Column("CREATED", "created_at"), Column("PROGRESS", "status_text"),
+    Column("CHILDREN", "children", describe=count_children),
 )  # fmt: skip
 COLUMNS = (
     Column("ID", "id"), Column("RUN", "name"), Column("STATUS", "status"), Column("CREATED", "created_at"),
@@ -251,7 +253,7 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     fields[3:3] = causes or [("PROGRESS", str(found["status_text"]))]  # After the status.
     if values or found["kind"] != "workflow":
         fields.append(("TARGETS", ", ".join(values) + (f" and {hidden} more" if hidden else "")))
-    fields.append(("STARTED BY", found["created_by"] or found["trigger"]))
+    fields.append(("STARTED BY", found["started_by"]))
     if is_thin:
         print_fields([*fields, ("KEY", found["key"])])
         return

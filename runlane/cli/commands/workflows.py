@@ -3,6 +3,7 @@
 import os
 import shlex
 import subprocess
+from datetime import UTC, datetime, timedelta
 from graphlib import TopologicalSorter
 from pathlib import Path
 from tempfile import NamedTemporaryFile
@@ -37,6 +38,7 @@ app = typer.Typer(no_args_is_help=True, help="List, inspect and save workflows, 
 
 PATH: Final = "/v1/definitions"
 RECENT_ROWS: Final = 5
+RECENT: Final = timedelta(days=7)
 CHECK_TIMEOUT_S: Final = 600
 """For requests that judge every open run, which can take longer than the client's usual 30 s."""
 COLUMNS: Final = (
@@ -54,6 +56,12 @@ VERSION_COLUMNS: Final = (
     Column("RECENT VERSION", "version"),
     Column("SAVED", "saved_at"),
     Column("BY", "saved_by"),
+)
+CAUSE_COLUMNS: Final = (
+    Column("ERROR TYPE", "error_type"),
+    Column("FAILED STEP", "failed_step"),
+    Column("RUNS IN 7 DAYS", "runs"),
+    Column("LATEST", "last_failed_at"),
 )
 RUN_COLUMNS: Final = (
     Column("RECENT RUN", "id"),
@@ -135,7 +143,7 @@ def show(
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show a workflow's steps, triggers, versions and recent runs."""
+    """Show a workflow's steps, triggers, failures by cause, versions and recent runs."""
     import yaml
 
     found = _find(definition)
@@ -152,6 +160,8 @@ def _print_overview(workflow: dict[str, Any]) -> None:
     name = workflow["name"]
     with open_client() as client:
         runs = list(client.items("/v1/runs", {"workflow": name}, RECENT_ROWS))
+        recent = {"workflow": name, "was_rerun": "false", "since": (datetime.now(UTC) - RECENT).isoformat()}
+        causes = get_field(client.get("/v1/run-failures", recent), "items", list[Json])
         versions = (
             list(client.items(f"{PATH}/{workflow['id']}/versions", limit=RECENT_ROWS))
             if workflow["id"]
@@ -163,7 +173,12 @@ def _print_overview(workflow: dict[str, Any]) -> None:
     jobs = workflow["body"]["jobs"]
     order = TopologicalSorter({key: step.get("needs", ()) for key, step in jobs.items()}).static_order()
     steps = [{"step": key, **jobs[key]} for key in order]
-    for rows, columns in ((steps, STEP_COLUMNS), (versions, VERSION_COLUMNS), (runs, RUN_COLUMNS)):
+    for rows, columns in (
+        (steps, STEP_COLUMNS),
+        (causes, CAUSE_COLUMNS),
+        (versions, VERSION_COLUMNS),
+        (runs, RUN_COLUMNS),
+    ):
         if rows:
             print()
             print_rows(rows, columns)

@@ -74,14 +74,17 @@ class WorkspaceSummary(_Summary):
     """A workspace's inventory counts and current activity."""
 
     targets: int
-    runs_open: int = described("The number of unfinished runs.")
+    runs_open: int = described("The number of unfinished runs. A parent stands for its children.")
     today: dict[str, int] = described(
         "Job counters since midnight UTC, by metric name.", default_factory=dict
     )
     runs_needing_attention: dict[str, int] | None = described(
-        "Runs that are `owing_undo`, `awaiting_approval` or `blocked`, or `failed` in the last 7 days and "
-        "were not rerun. Null without `runs:read`.",
+        "Runs that are `owing_undo`, `with_unknown_pivot`, `with_unread`, `awaiting_approval` or `blocked`, "
+        "or `failed` in the last 7 days and were not rerun. Null without `runs:read`.",
         default=None,
+    )
+    has_scans: bool = described(
+        "Whether the workspace has a target, a scan or a definition that scans.", default=False
     )
 
 
@@ -325,7 +328,8 @@ _WORKSPACE_SUMMARY: Final = f"""
 SELECT count(*) AS targets, {_TOTALS},
        max(s.scanned_at) AS scanned_at,
        min(coalesce(s.stale_since, CASE WHEN s.target_id IS NULL THEN t.created_at END)) AS stale_since,
-       (SELECT count(*) FROM job_histories h WHERE h.workspace_id = $1 AND h.closed_at IS NULL) AS runs_open
+       (SELECT count(*) FROM job_histories h WHERE h.workspace_id = $1 AND h.closed_at IS NULL
+          AND h.parent_id IS NULL) AS runs_open
 FROM {OUTERMOST_TARGETS} t
 LEFT JOIN target_summaries s ON s.workspace_id = t.workspace_id AND s.target_id = t.id
 WHERE t.workspace_id = $1

@@ -46,6 +46,7 @@ from runlane.registry.definitions.service import read_definition
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import service
 from runlane.registry.runs.cancel import cancel_open_steps
+from runlane.registry.runs.failure_causes import NOT_STARTED
 from runlane.registry.runs.input_validation import accept_snapshot
 from runlane.registry.runs.reuse import KEY_TAKEN, AlreadyStarted
 from runlane.registry.runs.start import RunLinks, StartRun, insert_run, start_run, write_targets
@@ -248,5 +249,5 @@ async def _record_refusal(conn: Connection, request: StartRun, reason: str) -> U
     await service.mark_running(conn, run_id)
     await service.set_failure(conn, run_id, f"The run could not start. {reason}")
     await cancel_open_steps(conn, run_id)
-    await service.close_runs(conn, [service.RunEnding(run_id, RunVerb.FAIL)])
+    await service.close_runs(conn, [service.RunEnding(run_id, RunVerb.FAIL, error_type=NOT_STARTED)])
     return run_id

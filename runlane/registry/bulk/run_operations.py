@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import delete, insert, literal, select, text, update
+from sqlalchemy import CTE, case, delete, func, insert, literal, null, select, text, true, update
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
@@ -21,20 +21,31 @@ from runlane.core.redaction.scrub import scrub_text
 from runlane.db import parking, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import job_histories, run_operation_items, run_operations
 from runlane.registry.inspection.queries import RunFilter, resolve_filter, select_runs
+from runlane.registry.lifecycle.run_links import UNSETTLED_DESCENDANTS
 from runlane.registry.lifecycle.states import RUNS, RunStatus
 from runlane.registry.runs import cancel, rerun
-from runlane.registry.runs.lookups import lock_run
+from runlane.registry.runs.lookups import LockedRun, lock_run
 
 CHUNK_SIZE: Final = 10
 """The runs of a chunk stay locked until its last one is done."""
 MORE_MATCHES: Final = "run_operation.more_matches"
+UNKNOWN_PIVOT: Final = "run.unknown_pivot"
 
 _LOOP: Final = parking.Loop("bulk operations on runs")
 _ORDERS: Final[Orders] = {"created_at": (run_operations.c.id,)}
 _SKIPPED_ORDERS: Final[Orders] = {"created_at": (run_operation_items.c.run_id,)}
+
+_UNKNOWN_PIVOT: Final = f"""
+SELECT id, unknown_pivots[1] AS step_id FROM job_histories
+WHERE workspace_id = $1 AND cardinality(unknown_pivots) > 0 AND (id = $2 OR id IN (
+  SELECT unsettled_id FROM ({UNSETTLED_DESCENDANTS.format(workspace_id="$1")}) found
+  WHERE parent_id = ANY ($3::uuid[])))
+ORDER BY id LIMIT 1
+"""  # noqa: S608  # It interpolates only constants.
 
 
 class RunAction(StrEnum):
@@ -135,9 +146,7 @@ async def begin(
     operation_id = await query.fetch_value(conn, created.returning(run_operations.c.id))
 
     matches = await _select_matches(conn, workspace_id, action, filters)
-    items = matches.with_only_columns(
-        *job_histories.c["workspace_id", "id"], literal(operation_id, run_operations.c.id.type)
-    )
+    items = select(*matches.subquery().c, literal(operation_id, run_operations.c.id.type))
     matched = await query.execute(
         conn, insert(run_operation_items).from_select(["workspace_id", "run_id", "operation_id"], items)
     )
@@ -218,8 +227,39 @@ async def list_skipped(
 async def _select_matches(
     conn: Connection, workspace_id: UUID, action: RunAction, filters: RunFilter
 ) -> Statement:
-    statement = select_runs(workspace_id, await resolve_filter(conn, workspace_id, filters))
-    return statement.where(query.any_of(job_histories.c.status, action.select_statuses(filters)))
+    """Select the workspace and the ID of each run to which an action applies."""
+    run = job_histories.c
+    runs = select_runs(workspace_id, await resolve_filter(conn, workspace_id, filters))
+    matches: Statement = runs.with_only_columns(*run["workspace_id", "id"])
+    matches = matches.where(query.any_of(run.status, action.select_statuses(filters)))
+    if action is RunAction.CANCEL or filters.ids:  # A run that was picked by hand is reported as skipped.
+        return matches
+    matches = matches.where(run.successor_id.is_(None) | (func.cardinality(run.owed_undos) > 0))
+    if action is RunAction.RERUN_FAILED and filters.lists_children:
+        return _replace_children(matches)
+    return matches
+
+
+def _replace_children(matches: Statement) -> Statement:
+    """Replace each child with the failed ancestor whose rerun resumes it.
+
+    A child that owes an undo runs that by itself. One without such an ancestor stays too, and is skipped.
+    """
+    run = job_histories.c
+    parent = job_histories.alias("parent").c
+    has_due_undo = ~run.owed_undos.contained_by(run.held_undos)
+    line = matches.add_columns(case((has_due_undo, null()), else_=run.parent_id).label("parent_id"))
+    steps = line.cte("line", recursive=True, nesting=True)
+    is_resumable = (parent.status == RunStatus.FAILED) & parent.successor_id.is_(None)
+
+    def select_parent(child: CTE) -> Statement:
+        found = select(parent.workspace_id, parent.id, parent.parent_id)
+        return found.where(parent.id == child.c.parent_id, is_resumable).suffix_with(AS_LOOKUP)
+
+    above = select_parent(steps).correlate(steps).lateral()
+    steps = steps.union_all(select(*above.c).select_from(steps.join(above, true())))
+    is_top = steps.c.parent_id.is_(None) | ~select_parent(steps).exists()
+    return select(steps.c.workspace_id, steps.c.id).where(is_top).distinct()
 
 
 async def _process_chunk(conn: Connection, operation: RunOperation) -> RunOperation:
@@ -257,8 +297,20 @@ async def _apply(conn: Connection, operation: RunOperation, run_id: UUID) -> Non
         (await lock_run(conn, operation.workspace_id, run_id)).require_open()
         (await cancel.cancel_run(conn, operation.workspace_id, run_id, audit)).require_in_time()
     else:
+        await _refuse_unknown_pivot(conn, await lock_run(conn, operation.workspace_id, run_id))
         failed = operation.action is RunAction.RERUN_FAILED
         await rerun.rerun_run(conn, operation.workspace_id, run_id, audit, failed=failed)
+
+
+async def _refuse_unknown_pivot(conn: Connection, run: LockedRun) -> None:
+    """A rerun would repeat a pivot that may have taken effect. A person decides that for each run."""
+    if found := await conn.fetchrow(_UNKNOWN_PIVOT, run.workspace_id, run.id, [*run.earlier_runs, run.id]):
+        owner = "" if found["id"] == run.id else f" of the child '{found['id']}'"
+        detail = (
+            f"The pivot '{found['step_id']}'{owner} may have taken effect. Check whether it did and record "
+            "the outcome, or rerun this run alone."
+        )
+        raise Conflict(detail, code=UNKNOWN_PIVOT)
 
 
 async def _update(conn: Connection, operation_id: UUID, **values: object) -> RunOperation:

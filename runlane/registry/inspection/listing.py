@@ -1,15 +1,17 @@
 """The list of a workspace's runs, and its counts."""
 
+from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 from uuid import UUID
 
 from sqlalchemy import func, select
 
-from runlane.core import names
 from runlane.core.read_models import described, get_values, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import lookup_sql
 from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.tables import job_histories
 from runlane.registry.inspection.queries import (
@@ -23,9 +25,10 @@ from runlane.registry.inspection.queries import (
 )
 from runlane.registry.inspection.step_states import load_run_states
 from runlane.registry.inspection.waits import Wait
+from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.lifecycle.status_text import RunState
 from runlane.registry.runs.search import quote_words, summarize_input
-from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET
+from runlane_sdk._engine.step_graph import WorkflowTool
 
 
 @read_model
@@ -34,6 +37,15 @@ class ListedRun(DescribedRun):
 
     input_summary: str | None = described("The start of its input as one line, without credentials.")
     label: str | None = described("Its `key`, or else its `input_summary`.")
+    children: dict[RunStatus, int] = described("The number of its children, by status. `parent` lists them.")
+
+
+# Uses the index job_histories_children.
+_COUNT_CHILDREN: Final = f"""
+SELECT parent.id, c.status, c.runs FROM unnest($2::uuid[]) AS parent (id), LATERAL (
+  SELECT status, count(*) AS runs FROM {lookup_sql("job_histories", "parent_id = parent.id")} h
+  WHERE workspace_id = $1 AND next_id IS NULL AND jobs_pruned_at IS NULL GROUP BY status) c
+"""  # noqa: S608  # It interpolates only constants.
 
 
 async def list_runs(
@@ -49,8 +61,9 @@ async def list_runs(
     states = await load_run_states(conn, workspace_id, run_ids)
     inputs = select(*job_histories.c["id", "input"]).where(query.any_of(job_histories.c.id, run_ids))
     summaries = {row["id"]: summarize_input(row["input"]) for row in await query.fetch_records(conn, inputs)}
+    children = await _count_children(conn, workspace_id, states)
     runs = [
-        _describe(run, states.get(run.id, RunState(run.status, ())), summaries.get(run.id))
+        _describe(run, states.get(run.id, RunState(run.status, ())), summaries.get(run.id), children[run.id])
         for run in found.items
     ]
     return Page(runs, found.next)
@@ -74,9 +87,26 @@ async def list_best_matches(conn: Connection, workspace_id: UUID, text: str, lim
     return Page(list(runs.values())[:limit], found.next)
 
 
-def _describe(run: Run, state: RunState, input_summary: str | None) -> ListedRun:
+async def _count_children(
+    conn: Connection, workspace_id: UUID, states: Mapping[UUID, RunState]
+) -> defaultdict[UUID, dict[RunStatus, int]]:
+    counts: defaultdict[UUID, dict[RunStatus, int]] = defaultdict(dict)
+    parent_ids = [
+        run_id
+        for run_id, state in states.items()
+        if any(step.tool_id == WorkflowTool.CHILD for step in state.steps)
+    ]
+    if parent_ids:
+        for run_id, status, count in await conn.fetch(_COUNT_CHILDREN, workspace_id, parent_ids):
+            counts[run_id][RunStatus(status)] = count
+    return counts
+
+
+def _describe(
+    run: Run, state: RunState, input_summary: str | None, children: dict[RunStatus, int]
+) -> ListedRun:
     values = get_values(add_description(run, state))
-    return ListedRun(**values, input_summary=input_summary, label=run.key or input_summary)
+    return ListedRun(**values, input_summary=input_summary, label=run.key or input_summary, children=children)
 
 
 async def count_by_status(conn: Connection, workspace_id: UUID, filters: RunFilter) -> dict[str, int]:
@@ -101,21 +131,3 @@ async def has_match(conn: Connection, workspace_id: UUID, filters: RunFilter) ->
 async def count_by_wait(conn: Connection, workspace_id: UUID, filters: RunFilter) -> dict[str, int]:
     """Count the runs that would match with each single value of `waits_for`."""
     return {wait: await count_runs(conn, workspace_id, replace(filters, waits_for=[wait])) for wait in Wait}
-
-
-# Uses the index job_histories_scans.
-_USES_SCANS: Final = f"""
-SELECT EXISTS (SELECT FROM targets WHERE workspace_id = $1)
-  OR EXISTS (
-    SELECT FROM job_histories
-    WHERE workspace_id = $1 AND jobs_pruned_at IS NULL AND kind <> '{names.TASKS_KIND}')
-  OR EXISTS (
-    SELECT FROM workflow_definitions d, jsonb_each(d.body -> 'jobs') step, tools t
-    WHERE d.workspace_id = $1 AND d.deleted_at IS NULL
-      AND t.id = step.value ->> 'run' AND t.toolset <> '{WORKFLOW_TOOLSET}')
-"""  # noqa: S608  # It interpolates only constants.
-
-
-async def uses_scans(conn: Connection, workspace_id: UUID) -> bool:
-    """Return whether a workspace has a target, a listed scan or import, or a saved definition that scans."""
-    return bool(await conn.fetchval(_USES_SCANS, workspace_id))

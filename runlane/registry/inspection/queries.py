@@ -52,6 +52,7 @@ from runlane.registry.lifecycle.guards import IN_PROGRESS, is_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
 from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
+from runlane.registry.runs.failure_causes import UNKNOWN
 from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS, is_step, lacks_jobs
 from runlane.registry.runs.search import SearchPlan, find_matches, matches_text, next_run_misses, plan_search
 from runlane.registry.runs.sent_values import count_unread
@@ -73,6 +74,9 @@ RUN_DURATION_S: Final = func.date_part(
     type_=Float,
 )
 """A run lasts from its creation until its end, or until now. Its first steps begin before `started_at`."""
+
+ERROR_TYPE: Final = func.coalesce(job_histories.c.error_type, literal_column(f"'{UNKNOWN}'"))
+"""The error type of a failed run."""
 
 # Ids are time-ordered, so sorting by id sorts by creation time.
 JOB_ORDERS: Final[Orders] = {
@@ -103,6 +107,8 @@ class JobFilter:
     asset_id: UUID | None = None
     category: str | None = None
     scope: Scope = field(default_factory=Scope)
+    only_scans: bool = False
+    """Leaves out the jobs of tasks, waits, approvals, signals and children."""
 
 
 @read_model
@@ -182,6 +188,8 @@ async def _select_jobs(conn: Connection, workspace_id: UUID, filters: JobFilter)
             conditions.append(jobs.c.completed_at.is_(None))
     if scope := await resolve_scope(conn, workspace_id, filters.scope, discovered=True):
         conditions.append(jobs_in(workspace_id, scope))
+    if filters.only_scans:
+        conditions.append(jobs.c.toolset != WORKFLOW_TOOLSET)
     if filters.retried:
         conditions.append(jobs.c.attempt > 1)
     return select(*_JOB_COLUMNS).where(jobs.c.workspace_id == workspace_id, *conditions)
@@ -283,6 +291,7 @@ class RunFilter:
     scope: Scope = field(default_factory=Scope)
     """Matches the runs that selected any of its hosts."""
     owes_undo: bool = False
+    has_unknown_pivot: bool = False
     has_unread: bool = False
     """Matches the last runs of the chains that have ended without reading all their values."""
     key: str | None = None
@@ -302,10 +311,29 @@ class RunFilter:
     parent_id: UUID | None = None
     chain_id: UUID | None = None
     """Lists all runs of this chain. Otherwise its latest run stands for it."""
+    failed_step: str | None = None
+    error_type: str | None = None
+    release: str | None = None
+    with_children: bool = False
+    """Lists children although `lists_children` would not."""
 
     @property
     def is_empty(self) -> bool:
-        return self.was_rerun is None and not any(get_values(replace(self, is_resolved=False)).values())
+        conditions = get_values(replace(self, is_resolved=False, with_children=False))
+        return self.was_rerun is None and not any(conditions.values())
+
+    @property
+    def lists_children(self) -> bool:
+        """Whether children match by themselves. Otherwise their parents stand for them.
+
+        A parent shares its child's failure, and roughly its time. But it does not have the child's name, key
+        or hosts, and does not wait for the child's approval.
+        """
+        is_named = self.ids or self.key or self.search or self.name or self.workflow
+        is_linked = self.parent_id or self.chain_id
+        needs_person = self.waits_for or self.owes_undo or self.has_unknown_pivot or self.has_unread
+        is_scan = self.scope or self.kind == "scan"
+        return bool(self.with_children or is_named or is_linked or needs_person or is_scan)
 
 
 @read_model
@@ -329,10 +357,15 @@ class Run:
     definition_version: int | None
     release: str | None = described("The application's release whose workflow it runs, such as `shop@1.4`.")
     project_id: UUID | None = described("The project that the run belongs to.")
-    created_by: str | None
+    schedule_id: UUID | None = described("The schedule that has started it.")
+    created_by: str | None = described("On whose behalf it runs, such as the creator of its schedule.")
     key: str | None = described("No two open runs have the same key.")
     timeout_s: int | None
     scheduled_at: datetime | None = described("When its schedule was due, without jitter.")
+    failed_step: str | None = described("The step that failed first. If a child failed it, the child's step.")
+    error_type: str | None = described(
+        "For a failed run, the class of that step's exception, or a code such as `timed_out` or `refused`."
+    )
     owed_undos: list[str] = described(
         "The undo steps that have yet to succeed, or to be settled by a person."
     )
@@ -358,6 +391,7 @@ class Run:
 class DescribedRun(Run):
     """A run, with what it is doing now."""
 
+    started_by: str = described("Who or what has started it, for people. The wording may change.")
     status_text: str = described("What it is doing, why and until when, for people. The wording may change.")
     current_step: str | None = described("The step that needs attention most, which `status_text` is about.")
     current_step_status: DisplayStatus | None = described("The `display_status` of `current_step`.")
@@ -434,7 +468,8 @@ _STORED_KINDS: Final = {"workflow": names.TASKS_KIND, "import": names.IMPORT_KIN
 _KIND: Final = case(
     {stored: kind for kind, stored in _STORED_KINDS.items()}, value=job_histories.c.kind, else_="scan"
 )
-_RUNS: Final = select(*query.columns(job_histories, Run, kind=_KIND))
+_ERROR_TYPE: Final = case((job_histories.c.status == RunStatus.FAILED, ERROR_TYPE))
+_RUNS: Final = select(*query.columns(job_histories, Run, kind=_KIND, error_type=_ERROR_TYPE))
 
 
 async def resolve_filter(conn: Connection, workspace_id: UUID, filters: RunFilter) -> RunFilter:
@@ -457,17 +492,21 @@ def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
     """Build the unordered query for the runs that match a resolved filter.
 
     Only a key, an ID or a search finds old runs whose jobs have been deleted. A chain is listed as its latest
-    run, unless an earlier one is asked for by its ID, by the chain, or because it owes an undo. A search
-    also finds an earlier run that matches although its next run does not.
+    run, unless an earlier one is asked for by its ID, by the chain, or because it needs a person. A search
+    also finds an earlier run that matches although its next run does not. For children, see
+    `RunFilter.lists_children`.
     """
     conditions = [*_match_identity(workspace_id, filters), *_match_state(filters)]
     if not (filters.key or filters.ids or filters.search):
         conditions.append(job_histories.c.jobs_pruned_at.is_(None))
+    if not filters.lists_children:
+        conditions.append(job_histories.c.parent_id.is_(None))
+    is_any_iteration = filters.chain_id or filters.owes_undo or filters.has_unknown_pivot
     is_latest = job_histories.c.next_id.is_(None)
-    if filters.search is not None and not (filters.chain_id or filters.owes_undo):
+    if filters.search is not None and not is_any_iteration:
         plan = filters.search_plan or SearchPlan()
         conditions.append(is_latest | next_run_misses(workspace_id, filters.search, plan))
-    elif not (filters.ids or filters.chain_id or filters.owes_undo):
+    elif not (filters.ids or is_any_iteration):
         conditions.append(is_latest)
     return _RUNS.where(job_histories.c.workspace_id == workspace_id, *conditions)
 
@@ -494,6 +533,8 @@ def _match_identity(workspace_id: UUID, filters: RunFilter) -> Iterator[query.Co
         yield runs.definition_id.in_(saved) | runs.definition_id.is_(None) & is_named
     if filters.started_by is not None:
         yield runs.created_by == filters.started_by
+    if filters.release is not None:
+        yield runs.release == filters.release
     if filters.scope:
         yield runs_in(workspace_id, filters.scope)
     if filters.matches is not None:
@@ -513,8 +554,14 @@ def _match_state(filters: RunFilter) -> Iterator[query.Condition]:
         yield runs.created_at >= filters.since
     if filters.until is not None:
         yield runs.created_at < filters.until
+    if filters.failed_step is not None:
+        yield runs.failed_step == filters.failed_step
+    if filters.error_type is not None:
+        yield (runs.status == RunStatus.FAILED) & (filters.error_type == ERROR_TYPE)
     if filters.owes_undo:
         yield func.cardinality(runs.owed_undos) > literal_column("0")  # Matches `job_histories_owing`.
+    if filters.has_unknown_pivot:
+        yield func.cardinality(runs.unknown_pivots) > literal_column("0")  # Matches `job_histories_unknown`.
     if filters.has_unread:
         yield runs.chain_id.in_(select(sent_values.c.chain_id).filter_by(run_id=None))
         yield runs.closed_at.is_not(None) & runs.next_id.is_(None) & runs.successor_id.is_(None)
@@ -540,11 +587,28 @@ def runs_in(workspace_id: UUID, scope: Scope) -> query.Condition:
     )
 
 
+def _describe_starter(run: Run) -> str:
+    """Say what has started a run. Its `created_by` may only have created its schedule, or its parent."""
+    match run.trigger:
+        case "schedule":
+            return f"schedule {run.name}"
+        case "parent":
+            return "its parent"
+        case "repeat":
+            return "its previous iteration"
+        case "rerun" if run.parent_id:  # Usually that of its parent, whose creator it then has.
+            return "a rerun"
+        case "rerun" if run.created_by:
+            return f"{run.created_by} (rerun)"
+    return run.created_by or run.trigger
+
+
 def add_description(run: Run, state: RunState) -> DescribedRun:
     step_id, status_text = describe_run(state)
     step = next((each for each in state.steps if each.step_id == step_id), None)
     return DescribedRun(
         **get_values(run),
+        started_by=_describe_starter(run),
         status_text=status_text,
         current_step=step_id,
         current_step_status=describe_step(step, state).status if step else None,

@@ -1,4 +1,4 @@
-"""Counts of a workspace's runs: over time by status, and those that need a person."""
+"""Counts of a workspace's runs: over time, by the cause of their failure, and those that need a person."""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
@@ -10,19 +10,21 @@ from uuid import UUID
 
 from sqlalchemy import case, func, select
 
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import job_histories
 from runlane.inventory.scopes import Scope
 from runlane.registry.inspection.listing import count_runs
-from runlane.registry.inspection.queries import RunFilter, resolve_filter, select_runs
+from runlane.registry.inspection.queries import ERROR_TYPE, RunFilter, resolve_filter, select_runs
 from runlane.registry.inspection.waits import Wait
 from runlane.registry.lifecycle.states import RunStatus
 
 RECENT_DAYS: Final = 7
 MIN_INTERVALS: Final = 24
 MAX_INTERVALS: Final = 60
+MAX_CAUSES: Final = 1_000
 
 _WIDTHS: Final = (
     *(timedelta(minutes=each) for each in (1, 5, 15)),
@@ -41,11 +43,30 @@ class Interval:
     counts: Mapping[str, int]
 
 
+@read_model
+class FailureCause:
+    """The failed runs that have the same step and error type."""
+
+    failed_step: str | None = described("Null if no step is the cause, or if it is unknown.")
+    error_type: str = described("An exception's class, a code such as `timed_out`, or `unknown`.")
+    runs: int
+    last_failed_at: datetime
+
+
+@read_model
+class FailureCounts:
+    """Failed runs, counted by their cause."""
+
+    items: list[FailureCause] = described(f"The commonest first, and at most {MAX_CAUSES:,}.")
+    runs: int = described("The number of failed runs, including those of any further causes.")
+
+
 @dataclass(frozen=True, slots=True)
 class AttentionCounts:
     """The numbers of runs that need a person. A run can need one for several reasons."""
 
     owing_undo: int
+    with_unknown_pivot: int
     with_unread: int
     awaiting_approval: int
     blocked: int
@@ -58,15 +79,42 @@ def get_recent_start() -> datetime:
     return datetime.now(UTC).replace(second=0, microsecond=0) - timedelta(days=RECENT_DAYS)
 
 
+def select_recent_failures(filters: RunFilter) -> RunFilter:
+    """Narrow a filter to the failed runs of the last `RECENT_DAYS` days that were not rerun."""
+    return replace(filters, status=[RunStatus.FAILED], since=get_recent_start(), was_rerun=False)
+
+
+async def count_failures(conn: Connection, workspace_id: UUID, filters: RunFilter) -> FailureCounts:
+    """Count the failed runs among the matching ones by their step and error type."""
+    run = job_histories.c
+    matches = select_runs(workspace_id, await resolve_filter(conn, workspace_id, filters))
+    statement = (
+        matches.with_only_columns(
+            run.failed_step,
+            ERROR_TYPE.label("error_type"),
+            func.count().label("runs"),
+            func.max(run.closed_at).label("last_failed_at"),
+            func.sum(func.count()).over().label("total"),
+        )
+        .where(run.status == RunStatus.FAILED)
+        .group_by(run.failed_step, run.error_type)
+        .order_by(func.count().desc(), run.error_type, run.failed_step)
+    )
+    rows = await query.fetch_records(conn, statement.limit(MAX_CAUSES))
+    return FailureCounts(
+        [query.to_row(row, FailureCause) for row in rows], int(rows[0]["total"]) if rows else 0
+    )
+
+
 async def count_needing_attention(conn: Connection, workspace_id: UUID, scope: Scope) -> AttentionCounts:
     runs = await resolve_filter(conn, workspace_id, RunFilter(scope=scope))
-    failed = replace(runs, status=[RunStatus.FAILED], since=get_recent_start(), was_rerun=False)
     return AttentionCounts(
         owing_undo=await count_runs(conn, workspace_id, replace(runs, owes_undo=True)),
+        with_unknown_pivot=await count_runs(conn, workspace_id, replace(runs, has_unknown_pivot=True)),
         with_unread=await count_runs(conn, workspace_id, replace(runs, has_unread=True)),
         awaiting_approval=await count_runs(conn, workspace_id, replace(runs, waits_for=[Wait.APPROVAL])),
         blocked=await count_runs(conn, workspace_id, replace(runs, waits_for=[Wait.REPAIR])),
-        failed=await count_runs(conn, workspace_id, failed),
+        failed=await count_runs(conn, workspace_id, select_recent_failures(runs)),
     )
 
 

@@ -35,7 +35,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 # The expected permissions are stated here, independently of the routes that declare them.
 PERMISSION_FAMILIES = {
     "targets": "sources targets projects networks related-domains",
-    "runs": "runs run-operations schedules definitions workflows releases held-events secrets imports",
+    "runs": "runs run-failures run-operations schedules definitions workflows releases held-events "
+    "secrets imports",
     "policies": "exclusions blackouts rate-limits pauses connectors",
     "jobs": "jobs operations backlog",
     "inventory": "hosts services urls findings screenshots report progress statistics workspace",
@@ -115,6 +116,7 @@ REFERENCES = {
 
 SELECTIONS = {
     "runs": "run_id",
+    "run-failures": "run_id",
     "work-items": "item_id",
     "dead-letters": "letter_id",
     "notifications": "notification_id",

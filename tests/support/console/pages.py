@@ -7,6 +7,8 @@ from tests.support.console.seed import HOSTILE
 
 CONTENT: Final = {
     "/": "2 work items failed",
+    "/overview/scans": "Fix first",
+    "/overview/workflows": "Run your own code",
     "/progress": "By severity",
     "/account": "Permission group operators",
     "/notifications": "Critical Environment file exposed",

@@ -73,7 +73,7 @@ def test_progress_lines_are_deduplicated_and_throttled(
 def test_run_that_awaits_approval_says_how_to_give_it(capsys: pytest.CaptureFixture[str]) -> None:
     gate = {"step_id": "gate", "tool_id": "approval", "status": "running", "jobs": {"in_progress": 1}}
     gate["status_text"] = "Waiting for approval."
-    request = {"created_by": "bo", "input": {"cents": 5}}
+    request = {"started_by": "bo", "input": {"cents": 5}}
     with ScriptedApi(_state() | {"steps": [gate]} | request, _state("completed")) as client:
         watch_run(client, "x", timeout_s=30, is_json=False)
 

@@ -92,6 +92,29 @@ def greet(number: int, greeting: str, mark: str = "!") -> str:
     return f"{greeting} {number}{mark}"
 
 
+def test_first_paragraph_of_a_docstring_names_its_step() -> None:
+    flow = Workflow("documented")
+
+    @flow.step
+    def pay() -> None:
+        """Charge the
+        card.
+
+        It may be declined.
+        """
+
+    @flow.step
+    def plain() -> None: ...
+
+    def wordy() -> None: ...
+
+    wordy.__doc__ = "word " * 100
+    flow.step(task(name="wordy")(wordy))
+
+    names = [step.name for step in parse_definition(flow.definition).steps]
+    assert sorted(names) == ["Charge the card.", "plain", ("word " * 40)[:-1] + "…"]
+
+
 def test_every_kind_of_step_compiles_to_a_valid_definition() -> None:
     flow = Workflow("all", Order, key="number", timeout=timedelta(hours=1), on="emitted:order.placed")
     listed = flow.step(items)

@@ -58,6 +58,7 @@ from runlane_sdk._values.validation import StrictModel, as_list, field_errors, t
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import is_emitted
 
+MAX_STEP_NAME_CHARS: Final = 200
 MAX_STEPS: Final = 100
 MAX_ARGUMENTS: Final = 50
 MAX_CONCURRENT_RUNS: Final = 10_000
@@ -77,7 +78,7 @@ def _runs_code(run: object) -> bool:
 
 
 class _StepDocument(StrictModel):
-    name: str = Field("", max_length=200)
+    name: str = Field("", max_length=MAX_STEP_NAME_CHARS)
     run: str
     needs: Annotated[list[str], BeforeValidator(as_list)] = Field([])
     config: dict[str, object] = Field({})

@@ -141,6 +141,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/runs/rerun-failed?ids={run_id}", {}, "No step of the run failed"),
     ("/runs/rerun-all?id={run_id}", {}, "Reran 1 of 1 run."),
     ("/runs/rerun-all-failed", {}, "Reran 0 of 0 runs."),
+    ("/runs/rerun-cause?error_type=KeyError", {}, "Reran 0 of 0 runs."),
     ("/runs/cancel-all?search=blue", {}, "Cancelled 1 of 1 run."),
     ("/runs/operations/{run_operation_id}/abort", {}, "It had already finished."),
     ("/dead-letters/redrive?ids={letter_id}", {}, "Redrive requested job.failed"),
@@ -235,7 +236,7 @@ NEED_STEPS: Final = {
     "/runs/{run_id:uuid}/edit",
     *(
         f"/runs/{{run_id:uuid}}/steps/{{step_id}}/{verb}"
-        for verb in ("approve", "refuse", "cancel", "settle", "record", "undo", "retry")
+        for verb in ("approve", "refuse", "cancel", "settle", "record", "undo", "retry", "discard")
     ),
 }
 """Covered by `test_run_steps.py`, `test_run_questions.py`, `test_time.py` and `test_pivots.py`."""

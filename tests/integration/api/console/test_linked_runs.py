@@ -99,8 +99,8 @@ async def test_repetitions_show_their_dates_and_results(flow: Flow, console: Con
 
     rows = text_of(await console.open(f"/runs/{flow.id}"), "#chain tbody")
 
-    assert re.search(r"Completed Run 2 \d{4}-\d\d-\d\d [\d:]+ UTC month: month-3, customer: ana", rows)
-    assert "Run 1 (this run)" in rows
+    assert re.search(r"Completed Iteration 2 \d{4}-\d\d-\d\d [\d:]+ UTC month: month-3, customer: ana", rows)
+    assert "Iteration 1 (this run)" in rows
 
 
 @pytest.mark.slow
@@ -127,7 +127,7 @@ async def test_member_finds_the_failed_child_and_an_earlier_period(flow: Flow) -
         # What did this subscription do three periods ago?
         await page.locator("#navigation").get_by_role("link", name="Runs").click()
         await page.get_by_role("link", name="subscription ana").click()
-        await page.locator("#chain").get_by_role("link", name="Run 2").click()
+        await page.locator("#chain").get_by_role("link", name="Iteration 2").click()
         await expect(page.locator("#steps")).to_contain_text("invoice-2")
         await browser.resize(page, browser.PHONE_WIDTH)
         assert not await browser.scrolls_sideways(page)

@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from api.console.halves import Half
 from api.console.routing import NAVIGATION
 from api.health.model import CheckLevel, CheckResult
 from tests.support.api_harness import ApiHarness, Caller
@@ -129,7 +130,12 @@ async def test_filters_count_their_matches(api: ApiHarness, console: ConsoleClie
 @pytest.mark.usefixtures("ids")
 async def test_every_list_in_the_menu_can_be_downloaded(api: ApiHarness, console: ConsoleClient) -> None:
     api.app.state.resources.health.results = [CheckResult("postgres", CheckLevel.OK, "Reachable.")]
-    for path in {path for paths in NAVIGATION.values() for path in paths} - {"/", "/screenshots", "/events"}:
+    for path in {path for paths in NAVIGATION.values() for path in paths} - {
+        "/",
+        *Half,
+        "/screenshots",
+        "/events",
+    }:
         rows = await download(console, path)
         assert rows, path
         assert not re.search(r"[A-Z]\w+\(\w+=", str(rows)), path  # A component that was not converted.

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.api_harness import ApiHarness, Caller
-from tests.support.console.client import ConsoleClient, select, signed_in, text_of
+from tests.support.console.client import ConsoleClient, links_of, select, signed_in, text_of
 
 NO_FINDINGS = """
 UPDATE target_summaries SET findings_critical = 0, findings_high = 0, findings_medium = 0, findings_low = 0,
@@ -12,13 +12,14 @@ UPDATE target_summaries SET findings_critical = 0, findings_high = 0, findings_m
 
 
 @pytest.mark.core
-async def test_empty_console_asks_only_what_to_scan(api: ApiHarness, caller: Caller) -> None:
+async def test_empty_console_offers_a_workflow_and_a_scan(api: ApiHarness, caller: Caller) -> None:
     async with signed_in(api, caller.workspace_id) as console:
         empty = await console.open("/")
         fields = {
             each.attributes["name"]: each.attributes.get("value") for each in select(empty, "main input")
         }
         assert (list(fields), select(empty, ".stats, table")) == (["_csrf", "target"], [])
+        assert links_of(empty, "main a") == ["/workflows/new"]
 
         await caller.http.post("/v1/targets", json={"value": "acme.test"})
         unscanned = await console.open("/")
@@ -43,7 +44,9 @@ async def test_unscanned_target_does_not_hide_the_runs(api: ApiHarness, caller: 
     await caller.http.post("/v1/targets", json={"value": "acme.test"})
     async with signed_in(api, caller.workspace_id) as console:
         overview = await console.open("/")
-    assert text_of(overview, "main h2").endswith("Runs that need you Recent runs What was checked")
+        scans = await console.open(links_of(overview, ".tabs a")[1])
+    assert text_of(overview, "main h2").endswith("Runs that need you Recent runs")
+    assert text_of(scans, "main h2") == "What was checked"
 
 
 async def test_targets_and_projects_without_findings_show_no_zeros(

@@ -202,7 +202,7 @@ async def test_cancel_all_that_match_among_2000(api: ApiHarness, caller: Caller,
 
 
 async def test_jobs_name_the_workflow_and_key_of_their_run(console: ConsoleClient, order: str) -> None:
-    jobs = await console.open("/jobs")
+    jobs = await console.open(f"/jobs?run={order}")
 
     assert text_of(jobs, "td[data-label=Run]") == "checkout 1"
     assert links_of(jobs, "td[data-label=Run] a") == [f"/runs/{order}"]

@@ -134,10 +134,11 @@ async def test_actions_on_all_matches_follow_the_filters_beyond_the_page(
     await api.pool.execute(
         "UPDATE run_steps SET status = 'failed' WHERE run_id = $1 AND step_id = 'ports'", ids["open_run_id"]
     )
-    retry, cancel = links_of(await console.open("/jobs?tool=portprobe&limit=1"), ".heading .actions a")
+    (retry,) = links_of(await console.open("/jobs?tool=portprobe&limit=1"), ".heading .actions a")
 
     assert "Queued 4 jobs." in text_of(await console.submit(retry))
     assert "Queued 0 jobs." in text_of(await console.submit(retry))
+    (cancel,) = links_of(await console.open("/jobs?tool=portprobe&limit=1"), ".heading .actions a")
     copies = await api.pool.fetch(
         """SELECT count(*), jobs_total FROM jobs JOIN run_steps USING (run_id, step_id)
            WHERE retry_of IS NOT NULL GROUP BY run_id, jobs_total"""

@@ -61,7 +61,7 @@ async def test_people_who_only_scan_see_no_tiles_of_runs(
 
     tiles = text_of(await console.open("/"), ".stats")
     assert tiles.startswith("Open runs ")
-    assert "Hosts checked" in tiles
+    assert "Hosts checked" in text_of(await console.open("/overview/scans"), ".stats")
 
 
 async def test_an_error_is_printed_once_and_without_escape_codes(flow: Flow, console: ConsoleClient) -> None:

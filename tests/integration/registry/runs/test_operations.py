@@ -153,7 +153,8 @@ async def test_commands_find_count_cancel_and_rerun(flow: Flow, tmp_path: Path) 
             "Cancelled 2 of 2 runs." in (await run("run", "cancel", "--waits-for", "approval", "--yes")).err
         )
 
-        await run("run", "rerun", flow.id)
+        newer_id = await place_order(caller, 1008)
         rerun = await run("run", "rerun", "--status", "cancelled", "--failed", "--yes")
     assert "Reran 1 of 2 runs. Skipped 1." in rerun.err
-    assert f"checkout/1008\tRun '{flow.id}' has already been rerun." in rerun.out
+    assert "\tcheckout/1008\t" in rerun.out
+    assert newer_id in rerun.out

@@ -1,0 +1,101 @@
+"""The table that counts recent failures by their cause, with a button that reruns the runs of each."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final
+
+from api.console.components import Column, Lines, Link, Table
+from api.console.formatting import plural, with_query
+from api.console.time_zones import to_parameter
+from runlane.registry.inspection.outcome import REASON_DESCRIPTIONS
+from runlane.registry.inspection.queries import RunFilter
+from runlane.registry.inspection.run_counts import RECENT_DAYS, FailureCause, FailureCounts
+from runlane.registry.runs import failure_causes
+
+_MAX_STEPS: Final = 3
+_DESCRIPTIONS: Final = REASON_DESCRIPTIONS | {
+    failure_causes.TIMED_OUT: "The run timed out",
+    failure_causes.NOT_STARTED: "The run could not start",
+    failure_causes.STEP_CANCELLED: "A step was cancelled",
+    failure_causes.UNKNOWN: "No cause was recorded",
+    "work.timed_out": "The task timed out",
+}
+
+
+@dataclass(frozen=True)
+class _Group:
+    """The causes that one row counts, and the filters that select their runs."""
+
+    causes: Sequence[FailureCause]
+    filters: dict[str, str | None]
+
+    @property
+    def runs(self) -> int:
+        return sum(each.runs for each in self.causes)
+
+    @property
+    def last_failed_at(self) -> datetime:
+        return max(each.last_failed_at for each in self.causes)
+
+    @property
+    def path(self) -> str:
+        return with_query("/runs", **self.filters)
+
+
+def to_parameters(failures: RunFilter) -> dict[str, str | None]:
+    """Return the query parameters for a filter that `select_recent_failures` has made."""
+    return {
+        "workflow": failures.workflow,
+        "kind": failures.kind,
+        "status": "failed",
+        "since": to_parameter(failures.since) if failures.since else None,
+        "was_rerun": "false",
+    }
+
+
+def list_causes(counts: FailureCounts, failures: RunFilter, limit: int) -> Table:
+    """List the commonest causes among `failures`.
+
+    One workflow has a row for each step and error type. Across workflows, an error type has one row, because
+    an outage fails many steps in the same way.
+    """
+    shared = to_parameters(failures)
+    # No filter selects only the runs without a step, so those share a row with the rest of their error type.
+    stepless = {each.error_type for each in counts.items if not each.failed_step}
+    by_key: dict[tuple[str, str | None], list[FailureCause]] = {}
+    for cause in counts.items:
+        has_own_row = failures.workflow and cause.error_type not in stepless
+        by_key.setdefault((cause.error_type, cause.failed_step if has_own_row else None), []).append(cause)
+    groups = [
+        _Group(causes, shared | {"error_type": error_type, "failed_step": step_id})
+        for (error_type, step_id), causes in by_key.items()
+    ]
+    shown = sorted(groups, key=lambda group: -group.runs)[:limit]
+    note = f"Runs of the last {RECENT_DAYS} days that have not been rerun."
+    if others := counts.runs - sum(group.runs for group in shown):
+        note += f" Rarer causes have failed another {plural(others, 'run')}."
+    columns = [
+        Column("Cause", _describe),
+        Column("Runs", lambda group: Link(group.runs, group.path), "xxs"),
+        Column("Latest", "last_failed_at", "xs"),
+    ]
+    return Table(
+        shown,
+        columns,
+        title="Failures by cause",
+        note=note,
+        key="path",
+        more=Link("All failed runs", with_query("/runs", **shared)),
+        actions=lambda group: [with_query("/runs/rerun-cause", **group.filters)],
+    )
+
+
+def _describe(group: _Group) -> Lines:
+    error_type = group.causes[0].error_type
+    steps = [each.failed_step for each in group.causes if each.failed_step]
+    where = ", ".join(steps[:_MAX_STEPS])
+    if steps[_MAX_STEPS:]:
+        where += f" and {len(steps) - _MAX_STEPS:,} more"
+    label = "Steps" if steps[1:] else "Step"
+    return Lines(Link(_DESCRIPTIONS.get(error_type, error_type), group.path), where and f"{label} {where}")

@@ -1,0 +1,77 @@
+"""Store the step and the error type of each failed run, also for the runs that have already failed.
+
+The conversion does not block writes, and can be repeated after an interruption. A run whose jobs have been
+deleted gets no cause.
+"""
+
+from alembic import op
+
+from migrations.sql import execute
+
+revision = "failure_causes"
+down_revision = "waiting_runs"
+
+# A copy of `runlane.registry.runs.failure_causes`. Children come first, because a parent takes their cause.
+FILL = r"""
+DO $$
+DECLARE
+  run record;
+  done bigint := 0;
+BEGIN
+  FOR run IN
+    SELECT id FROM job_histories WHERE status = 'failed' AND error_type IS NULL AND jobs_pruned_at IS NULL
+    ORDER BY depth DESC, id
+  LOOP
+    PERFORM set_config('runlane.migrating', 'on', true);
+    UPDATE job_histories h SET (failed_step, error_type) = (
+      SELECT coalesce(child.failed_step, s.step_id), CASE
+        WHEN h.failure ^@ 'The run could not start.' THEN 'not_started'
+        WHEN child.error_type IS NOT NULL THEN child.error_type
+        WHEN j.reason = 'task_failed' THEN left(coalesce(
+          substring(e.message FROM '^(?:[\w.<>]+\.)?([A-Z_]\w*)(?:: |\n|$)'),
+          substring(e.message FROM '^([\w.]+): '), j.reason), 100)
+        WHEN s.status = 'failed' THEN j.reason
+        WHEN h.failure IS NOT NULL THEN 'timed_out'
+        WHEN s.step_id IS NOT NULL THEN 'step_cancelled' END
+      FROM (SELECT) one
+      LEFT JOIN LATERAL (
+        SELECT * FROM run_steps WHERE run_id = h.id
+          AND (status = 'failed' OR status = 'cancelled' AND opened_at IS NOT NULL)
+        ORDER BY status = 'cancelled' AND h.failure IS NULL, condition = 'undo', closed_at, position
+        LIMIT 1) s ON true
+      LEFT JOIN LATERAL (
+        SELECT * FROM (
+          SELECT * FROM jobs j WHERE run_id = coalesce(s.copied_from, s.run_id) AND step_id = s.step_id
+            AND s.status = 'failed' AND status = 'failed' AND NOT EXISTS (
+              SELECT FROM jobs later
+              WHERE (later.run_id, later.step_id, later.subject_id, later.ordinal)
+                = (j.run_id, j.step_id, j.subject_id, j.ordinal) AND later.generation > j.generation OFFSET 0)
+          OFFSET 0) failed
+        ORDER BY subject_id LIMIT 1) j ON true
+      LEFT JOIN LATERAL (
+        SELECT left(message, 500) AS message FROM job_error_logs
+        WHERE workspace_id = j.workspace_id AND job_id = j.id
+        ORDER BY last_occurred_at DESC LIMIT 1) e ON true
+      LEFT JOIN LATERAL (
+        SELECT failed_step, error_type FROM job_histories
+        WHERE parent_id = j.run_id AND parent_job_id = j.id AND error_type IS NOT NULL
+        ORDER BY id DESC LIMIT 1) child ON true)
+    WHERE id = (SELECT id FROM job_histories WHERE id = run.id FOR NO KEY UPDATE SKIP LOCKED);
+    done := done + 1;
+    IF done % 200 = 0 THEN
+      COMMIT;
+    END IF;
+  END LOOP;
+END $$
+-- expand-only: it writes only the new columns of ended runs, in short transactions, and waits for no lock
+"""
+
+
+def upgrade() -> None:
+    execute("""
+ALTER TABLE job_histories
+  ADD COLUMN IF NOT EXISTS failed_step text,
+  ADD COLUMN IF NOT EXISTS error_type text;
+""")
+    with op.get_context().autocommit_block():
+        execute(FILL)
