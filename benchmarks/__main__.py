@@ -19,6 +19,7 @@ from benchmarks import (
     merges,
     publishing,
     release_check,
+    run_pages,
     scaling,
     slow_lane,
     task_step,
@@ -109,6 +110,11 @@ async def _release_check(session: Session) -> list[Bound]:
     return await release_check.measure(session.platform, session.pool)
 
 
+async def _run_pages(session: Session) -> list[Bound]:
+    await asyncio.gather(*map(session.platform.stack.stop_process, PROCESSES))
+    return await run_pages.measure(session.platform, session.options.baseline)
+
+
 PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "growth": _growth,
     "idle": _idle,
@@ -122,6 +128,7 @@ PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "unchanged": _unchanged,
     "waiting-runs": _waiting_runs,
     "release-check": _release_check,
+    "run-pages": _run_pages,
 }
 
 
@@ -166,6 +173,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--jobs", type=int, default=large.JOBS, help="jobs of the large run")
     parser.add_argument("--records", type=int, default=merges.RECORDS, help="records of each merge")
     parser.add_argument("--runs", type=int, nargs="+", default=[waiting_runs.RUNS], help="waiting runs")
+    parser.add_argument("--baseline", default=run_pages.BASELINE, help="the commit that run-pages compares")
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the sizes of the scaling curves")
     options = parser.parse_args()
     if len(options.only) > 1 and not set(options.only) <= set(DEFAULT_PARTS):
