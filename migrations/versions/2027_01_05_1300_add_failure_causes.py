@@ -40,13 +40,10 @@ BEGIN
         ORDER BY status = 'cancelled' AND h.failure IS NULL, condition = 'undo', closed_at, position
         LIMIT 1) s ON true
       LEFT JOIN LATERAL (
-        SELECT * FROM (
-          SELECT * FROM jobs j WHERE run_id = coalesce(s.copied_from, s.run_id) AND step_id = s.step_id
-            AND s.status = 'failed' AND status = 'failed' AND NOT EXISTS (
-              SELECT FROM jobs later
-              WHERE (later.run_id, later.step_id, later.subject_id, later.ordinal)
-                = (j.run_id, j.step_id, j.subject_id, j.ordinal) AND later.generation > j.generation OFFSET 0)
-          OFFSET 0) failed
+        SELECT * FROM jobs j WHERE run_id = coalesce(s.copied_from, s.run_id) AND step_id = s.step_id
+          AND s.status = 'failed' AND status = 'failed' AND generation = (
+            SELECT max(generation) FROM jobs
+            WHERE (run_id, step_id, subject_id, ordinal) = (j.run_id, j.step_id, j.subject_id, j.ordinal))
         ORDER BY subject_id LIMIT 1) j ON true
       LEFT JOIN LATERAL (
         SELECT left(message, 500) AS message FROM job_error_logs

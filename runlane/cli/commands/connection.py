@@ -84,7 +84,7 @@ def status(scope: Json, as_json: JsonFlag = False) -> None:
     runs = {}
     if found.get("runs_needing_attention"):
         runs = get_field(found, "runs_needing_attention", dict[str, int])
-    has_scans = found.get("has_scans", True)
+    has_scans = found.get("has_scans", True) or counts
     fields = [
         ("CONSOLE", found["console_url"]),
         *((name.upper(), found[name]) for name in ("targets", "hosts", "services") if has_scans),

@@ -8,6 +8,7 @@ from uuid import UUID
 from runlane.core.names import TASKS_KIND
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane_sdk._engine.step_graph import TASK_PREFIX, WORKFLOW_TOOLS, WORKFLOW_TOOLSET
 
 LATEST_RUNS: Final = 1_000
@@ -51,7 +52,8 @@ SELECT EXISTS (SELECT FROM targets WHERE workspace_id = $1 AND deleted_at IS NUL
       SELECT kind FROM job_histories WHERE workspace_id = $1 ORDER BY created_at DESC LIMIT $3) latest
     WHERE kind = '{TASKS_KIND}')
   OR EXISTS (
-    SELECT FROM (SELECT kind FROM job_histories WHERE workspace_id = $1 AND closed_at IS NULL OFFSET 0) open
+    SELECT FROM (
+      SELECT kind FROM job_histories WHERE workspace_id = $1 AND closed_at IS NULL {AS_LOOKUP}) open
     WHERE kind = '{TASKS_KIND}') AS has_workflow_runs
 """
 

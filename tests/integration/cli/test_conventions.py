@@ -138,6 +138,7 @@ async def test_status_tells_of_pauses_and_failing_checks(
     assert (await terminal.run("status")).err.splitlines() == [
         "The health check s3 fails. Run `runlane doctor`.",
         "Paused (workspace). Audit week.",
+        "Load your workflows with `runlane up --app MODULE`, or scan with `runlane scan TARGET`.",
     ]
 
 
