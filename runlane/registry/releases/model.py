@@ -12,6 +12,7 @@ from uuid import UUID
 
 from runlane.core.errors import Invalid
 from runlane.work.registry import encode_canonical
+from runlane_sdk._engine.definitions.parser import get_raw_steps
 from runlane_sdk._transport.protocol import WorkflowSpec
 
 
@@ -32,14 +33,25 @@ def declare(application: str, modules: Sequence[str], spec: WorkflowSpec) -> Dec
     return Declaration(application=application, modules=sorted(modules), spec=fields, digest=digest)
 
 
+def describe_behavior(declaration: Declaration) -> str:
+    """Return a text that is equal for unchanged code, although 0.3.0 did not name steps by their docstrings."""
+    definition = declaration["spec"]["definition"]
+    steps = {
+        step_id: {key: value for key, value in step.items() if key != "name"}
+        for step_id, step in get_raw_steps(definition).items()
+    }
+    return encode_canonical(declaration["spec"] | {"definition": definition | {"jobs": steps}})
+
+
 def require_plain_data(
     specs: Iterable[WorkflowSpec], loaded: Mapping[str, Declaration], saved: Mapping[str, Declaration]
 ) -> None:
     """Raise `Invalid` if a `loaded` workflow has `refusals`, unless it is already deployed like that."""
     for spec in specs:
         name = spec.definition["name"]
-        is_deployed = name in saved and name in loaded and saved[name]["digest"] == loaded[name]["digest"]
-        if spec.refusals and name in loaded and not is_deployed:
+        if not (spec.refusals and name in loaded):
+            continue
+        if name not in saved or describe_behavior(saved[name]) != describe_behavior(loaded[name]):
             detail = f"Workflow {name} cannot be registered. {spec.refusals[0]:.1000}"
             raise Invalid(detail, code="kind.application")
 

@@ -68,8 +68,8 @@ async def test_open_run_with_large_values_is_moved_to_the_current_release(shop: 
     assert shop.effects == [["2", "check", 300_000, ["note", "text"]], ["2", "file", [300_000]]]
 
 
-def build_spec(timeout: str, *refusals: str) -> WorkflowSpec:
-    jobs = {"wait": {"run": "receive", "config": {"timeout": timeout}}}
+def build_spec(timeout: str, *refusals: str, **step: str) -> WorkflowSpec:
+    jobs = {"wait": {"run": "receive", "config": {"timeout": timeout}, **step}}
     return WorkflowSpec(definition={"name": "order", "jobs": jobs}, refusals=refusals)
 
 
@@ -83,7 +83,7 @@ async def test_workflow_with_a_refused_class_loads_only_if_it_is_already_deploye
     with pytest.raises(Invalid, match=r"cannot be registered\. Item is not plain data"):
         await deploy("new", build_spec("1h", "Item is not plain data."))
     await deploy("1", build_spec("1h"))
-    await deploy("2", build_spec("1h", "Item is not plain data."))
+    await deploy("2", build_spec("1h", "Item is not plain data.", name="Wait for the payment."))
     with pytest.raises(Invalid, match="Item is not plain data"):
         await deploy("3", build_spec("2h", "Item is not plain data."))
 
