@@ -34,7 +34,7 @@ def declare(application: str, modules: Sequence[str], spec: WorkflowSpec) -> Dec
 
 
 def describe_behavior(declaration: Declaration) -> str:
-    """Return a text that is equal for unchanged code, although 0.3.0 did not name steps by their docstrings."""
+    """Return a text that is equal for unchanged code, although the steps of 0.3.0 had no `name`."""
     definition = declaration["spec"]["definition"]
     steps = {
         step_id: {key: value for key, value in step.items() if key != "name"}
