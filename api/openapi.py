@@ -9,7 +9,7 @@ from api.problems import MEDIA_TYPE, Responses
 from runlane.workspaces.api_keys import Permission
 
 DESCRIPTION: Final = """\
-Runlane runs durable Python workflows on Temporal, with retries, approvals and compensation.
+Runlane is a self-hosted engine for durable Python workflows and background tasks, built on Temporal.
 It includes an attack-surface scanner.
 
 Send an API key as `Authorization: Bearer rl_…`. Paths under `/v1/platform` need a platform key; all others

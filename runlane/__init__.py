@@ -1,3 +1,3 @@
-"""Runlane runs durable Python workflows on Temporal, with retries, approvals and compensation.
+"""Runlane is a self-hosted engine for durable Python workflows and background tasks, built on Temporal.
 It includes an attack-surface scanner.
 """

@@ -1,4 +1,4 @@
-# The Prometheus alert for Runlane. See docs/operations/monitoring/metrics.md.
+# The Prometheus alert for Runlane. See docs/operations/monitoring.md.
 # The API decides what is broken, and has already confirmed each failure, so the first rule does not wait.
 groups:
   - name: runlane

@@ -170,7 +170,7 @@ def _options(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """Runlane runs durable Python workflows on Temporal, with retries, approvals and compensation.
+    """Runlane is a self-hosted engine for durable Python workflows and background tasks, built on Temporal.
     It includes an attack-surface scanner.
     """
 

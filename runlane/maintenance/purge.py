@@ -2,7 +2,7 @@
 """The database steps that stop a deleted workspace's work and remove its rows.
 
 Each step finds what is left in the database, so a purge continues after a crash.
-Source: docs/operations/retention/delete-workspace.md.
+Source: docs/operations/retention.md.
 """
 
 from datetime import timedelta

@@ -15,7 +15,7 @@ from runlane.scanning.tools.records import SEVERITIES
 
 MAX_MACHINES: Final = 5
 _FIRST_CWES: Final = (1392, 306, 1336, 89, 22, 798, 538, 530, 527, 672, 668, 319, 489, 79, 290, 298)
-"""What to fix first within a severity. See `docs/guides/checks/severities.md`."""
+"""What to fix first within a severity. See `docs/guides/checks.md`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 """Events as a receiver with a scope sees them: an integration, or a member who is limited to projects.
 
 No message names a host outside the scope. A scope with projects is a team, which is also told of no other
-team's run, schedule or member. Source: `docs/guides/projects/messages.md`.
+team's run, schedule or member. Source: `docs/guides/projects.md`.
 """
 
 from collections import defaultdict

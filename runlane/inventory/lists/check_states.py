@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Whether hosts and services were checked, which tells what their lack of findings means.
 
-Source: `docs/guides/console/coverage.md`.
+Source: `docs/guides/console.md`.
 """
 
 from collections import defaultdict
