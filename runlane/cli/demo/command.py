@@ -101,7 +101,8 @@ async def _demonstrate(stack: AsyncExitStack, platform: Platform, options: DemoO
 
     _begin_section("1. Workflows: two orders go through the checkout in examples/orders/shop.py.")
     shop = Shop(client, options.state_dir / APPLICATION)
-    orders = [await shop.survive_crash(partial(platform.stack.kill, "work")), await shop.fail_and_undo()]
+    kill, restart = partial(platform.stack.kill, "work"), partial(platform.stack.restart, "work")
+    orders = [await shop.survive_crash_and_deployment(kill, restart), await shop.fail_and_undo()]
     jobs = sum(order.jobs for order in orders)
     problems = []
 

@@ -1,11 +1,11 @@
-"""The demo's workflows. One order survives the loss of its worker, and another fails and is undone.
+"""The demo's workflows. One order survives a crash and a deployment, and another fails and is undone.
 
 Every line that is printed comes from the API or from the books of the example's services.
 """
 
 import shutil
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import groupby
@@ -24,8 +24,17 @@ APPLICATION: Final = "shop"
 WORKFLOW: Final = "checkout"
 
 _FILES: Final = ("shop.py", "services.py")
+_NEW_FIELD: Final = 'route: str = "rail"'
+_CHANGES: Final = {
+    "    postcode: str\n": f"    postcode: str\n    {_NEW_FIELD}\n",
+    "order.order_id, payment.charge_id)": 'order.order_id, f"{payment.charge_id} by {order.route}")',
+}
+"""What the deployment replaces in `services.py`."""
 _EXPECTED: Final = {
-    "1001": ("completed", ["reserve desk", "reserve chair", "reserve lamp", "invoice 1250", "ship ch_1001"]),
+    "1001": (
+        "completed",
+        ["reserve desk", "reserve chair", "reserve lamp", "invoice 1250", "ship ch_1001 by rail"],
+    ),
     "1002": (
         "failed",
         ["reserve tea", "invoice 40", "refund ch_1002", "undo invoice 40", "undo reserve tea"],
@@ -72,10 +81,13 @@ class Shop:
 
     def __init__(self, client: ApiClient, folder: Path) -> None:
         self._client = client
+        self._services = folder / "services.py"
         self._books = folder / "books.sqlite"
 
-    async def survive_crash(self, kill_worker: Callable[[], int]) -> OrderResult:
-        """Complete a large order, although its worker is killed while it reserves the lines."""
+    async def survive_crash_and_deployment(
+        self, kill_worker: Callable[[], int], restart_worker: Callable[[], Awaitable[object]]
+    ) -> OrderResult:
+        """Complete a large order, although its worker is killed during a step, and its code then changes."""
         await wait_for("the example's worker", self._has_workflow)
         # The lock on the books holds the tasks, so that the kill is certain to interrupt them.
         with closing(sqlite3.connect(self._books, isolation_level=None)) as books:
@@ -92,9 +104,25 @@ class Shop:
         if max(attempts) == 1:
             raise CommandError("The kill interrupted no task, so it proves nothing.", ExitCode.RUN_FAILED)
         note(f"    A new worker retries the step. Attempts per item: {', '.join(map(str, attempts))}.")
+        note(f"    While the order waits for approval, the code changes: Order gains `{_NEW_FIELD}`.")
+        await self._deploy(restart_worker)
         self._client.post(f"/v1/runs/{run_id}/steps/review/approve", {"reason": "A known customer"})
-        note("    The order waits for approval, and the demo approves it.")
+        note("    The demo approves the order, which goes on with the new code.")
         return await self._finish("1001", run_id)
+
+    async def _deploy(self, restart_worker: Callable[[], Awaitable[object]]) -> None:
+        old = self._find_current_release()
+        source = self._services.read_text()
+        for before, after in _CHANGES.items():
+            source = source.replace(before, after)
+        self._services.write_text(source)
+        await restart_worker()
+        await wait_for("the new release", lambda: self._find_current_release() != old)
+        note(f"    The worker of {old} has stopped, and one of {self._find_current_release()} runs.")
+
+    def _find_current_release(self) -> str:
+        releases = get_field(self._client.get("/v1/releases"), "items", list[Json])
+        return next(str(each["name"]) for each in releases if each["is_current"])
 
     async def fail_and_undo(self) -> OrderResult:
         """Place an order that cannot be shipped."""
