@@ -179,7 +179,7 @@ def _find_root(module: str) -> Path | None:
 def _list_variables(module: str, wanted: type) -> Iterator[tuple[str, Any]]:
     """Import a module, and yield the place and the value of each object of a class that it holds."""
     for variable, value in list(vars(import_module(module)).items()):
-        for member in _list_members(value):
+        for member in () if variable == _CREATED else _list_members(value):
             if issubclass(type(member), wanted):  # isinstance() would evaluate lazy proxies.
                 yield f"{module}.{variable}", member
 
@@ -187,6 +187,8 @@ def _list_variables(module: str, wanted: type) -> Iterator[tuple[str, Any]]:
 def _list_members(value: Any) -> Iterable[Any]:
     if issubclass(type(value), type):
         return [each.__func__ if type(each) is staticmethod else each for each in vars(value).values()]
+    if type(value) is dict:
+        return list(value.values())
     return list(value) if type(value) in (list, tuple) else [value]
 
 
@@ -232,8 +234,8 @@ def find_handlers(
 ) -> dict[str, WorkHandler[Any]]:
     """Import `modules` and return their work item handlers, keyed by the name of the kind that they handle.
 
-    A handler is found if it is a module-level variable, or in a module-level list, tuple or class. The
-    steps of each served workflow count too, and so do the tasks that its module defines. With
+    A handler is found if it is a module-level variable, or in a module-level list, tuple, dict or class.
+    The steps of each served workflow count too, and so do the tasks that its module defines. With
     `follows_imports`, so do the tasks of the other modules that this process has imported from the project.
 
     Raises:

@@ -496,6 +496,8 @@ class Client(RestClient):
 
         `RunHandle.result` does this for you. Raises `ApiError` (`value.not_found`) after retention.
         """
+        if self._is_default and QUEUE_OVERRIDES:
+            return ""  # See `LoadText`.
         return self.get_text(f"/v1/runs/{run_id}/values/{digest}")
 
     def cancel_run(self, run_id: UUID | str) -> None:

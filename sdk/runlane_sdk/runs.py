@@ -78,7 +78,7 @@ class StepRef(Generic[T_co]):
         name = self.step_id
         problem = (
             f"{name!r} refers to a step of the workflow {self.workflow!r}, and is neither true nor false. To "
-            f"use its result, add the parameter `{name}` to the function. Otherwise, compare it with None."
+            f"use its result, add the parameter `{name}` to the function."
         )
         if not is_importing():
             raise TypeError(problem)

@@ -24,7 +24,7 @@ from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.compatibility.step_fit import Code, RunData, RunFit, get_task_name
 from runlane.registry.compatibility.stored_runs import CodeLoader, has_large_values
 from runlane.registry.releases import stored
-from runlane.registry.releases.model import Release, declare, require_plain_data
+from runlane.registry.releases.model import Release, declare, require_accepted
 from runlane.work.declared_types import Misfit, Reader
 from runlane.work.release_tasks import load_versions
 from runlane.work.states import WorkStatus
@@ -168,7 +168,7 @@ async def check_candidate(conn: Connection, workspace_id: UUID, candidate: Candi
         )
         raise Conflict(detail, code="release.other_application")
     saved = await stored.load_saved_workflows(conn, workspace_id, application)
-    require_plain_data(candidate.workflows, loaded, saved)
+    require_accepted(candidate.workflows, loaded, saved)
     release = Release(workspace_id, "", application, "", [], saved).including(candidate.modules, loaded)
     now = datetime.now(UTC)
     code = Code(

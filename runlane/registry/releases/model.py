@@ -43,7 +43,7 @@ def describe_behavior(declaration: Declaration) -> str:
     return encode_canonical(declaration["spec"] | {"definition": definition | {"jobs": steps}})
 
 
-def require_plain_data(
+def require_accepted(
     specs: Iterable[WorkflowSpec], loaded: Mapping[str, Declaration], saved: Mapping[str, Declaration]
 ) -> None:
     """Raise `Invalid` if a `loaded` workflow has `refusals`, unless it is already deployed like that."""

@@ -156,8 +156,8 @@ class WorkflowSpec(Payload):
     time_zone: str = "UTC"
     scope: dict[str, Any] = {}  # noqa: RUF012
     workspace: str | None = None
-    refusals: tuple[str, ...] = Field(default=(), exclude_if=lambda refusals: not refusals)
-    """Why its values cannot pass between steps. It then loads only if it is already deployed."""
+    refusals: list[str] = Field(default=[], exclude_if=lambda refusals: not refusals)
+    """Why its steps would get wrong values or none. It then loads only if it is already deployed."""
 
 
 class TaskTypes(Payload):

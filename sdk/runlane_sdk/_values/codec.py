@@ -78,12 +78,12 @@ class Codec(Generic[T]):
     """Converts values of one type to and from JSON text. An invalid value raises `ValueError`."""
 
     def __init__(self, annotation: Any) -> None:
-        self._annotation = annotation
+        self.annotation = annotation
 
     @cached_property
     def _adapter(self) -> TypeAdapter[tuple[T]]:
         # pydantic accepts a configuration for a dataclass only if it is nested in another type.
-        annotation: Any = GenericAlias(tuple, (self._annotation,))
+        annotation: Any = GenericAlias(tuple, (self.annotation,))
         return TypeAdapter(annotation, config=_CONFIG)
 
     @cached_property

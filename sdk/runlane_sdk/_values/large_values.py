@@ -27,7 +27,10 @@ MAX_INLINE_INPUT_BYTES: Final = 64 * 1024
 REFERENCE_BYTES: Final = 104
 
 LoadText = Callable[[str], str]
-"""Returns the JSON text of a large value, given its digest."""
+"""Returns the JSON text of a large value, given its digest.
+
+The test fixture keeps values whole. It returns an empty text, which leaves an imitation as it is.
+"""
 
 
 @dataclass(slots=True)
@@ -42,7 +45,7 @@ class Splitter:
         text = _encode(value)
         if self._fits(text):
             return value
-        if isinstance(value, dict) and LARGE_KEY not in value and self._can_fit(value):
+        if isinstance(value, dict) and self._can_fit(value):
             return self._split_fields(in_stored_order(value), _encode)
         return self._refer(_encode(in_stored_order(value)))
 
@@ -58,7 +61,7 @@ class Splitter:
             return snapshot
         parsed = json.loads(snapshot)
         fields = find_fields(parsed)
-        if fields is not None and LARGE_KEY not in fields and self._can_fit(fields):
+        if fields is not None and self._can_fit(fields):
             parts = dict(fields)
             fields.clear()
             if self._fits(_encode_snapshot(parsed)):
@@ -79,7 +82,8 @@ class Splitter:
         total = sum(len(name) + size + 4 for name, size in sizes.items())
         kept = dict(fields)
         for name in sorted(sizes, key=sizes.__getitem__, reverse=True):
-            if (total > self.max_bytes and sizes[name] > REFERENCE_BYTES) or LARGE_KEY in texts[name]:
+            is_imitation = name == LARGE_KEY or LARGE_KEY in texts[name]
+            if is_imitation or (total > self.max_bytes and sizes[name] > REFERENCE_BYTES):
                 kept[name] = self._refer(texts[name])
                 total -= sizes[name] - REFERENCE_BYTES
         return kept
@@ -139,17 +143,18 @@ def replace_references(stored: Any, replace: Callable[[str, int], object]) -> An
 
 def expand(stored: Any, load: LoadText) -> Any:
     """Undo `Splitter.split`."""
-    if not any(find_references(stored)):
-        return stored
-    return replace_references(stored, lambda digest, _: json.loads(load(digest)))
+    if is_reference(stored) and (text := load(stored[LARGE_KEY])):
+        return json.loads(text)
+    if isinstance(stored, dict):
+        return {key: expand(each, load) for key, each in stored.items()}
+    return [expand(each, load) for each in stored] if isinstance(stored, list) else stored
 
 
 def expand_snapshot(snapshot: str | None, load: LoadText) -> str | None:
     """Undo `Splitter.split_snapshot`."""
     if not (snapshot and LARGE_KEY in snapshot):
         return snapshot
-    parsed = json.loads(snapshot)
-    return load(parsed[LARGE_KEY]) if is_reference(parsed) else _encode_snapshot(expand(parsed, load))
+    return _encode_snapshot(expand(json.loads(snapshot), load))
 
 
 def describe_references(stored: Any) -> Any:

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from datetime import datetime
 from enum import Enum
+from functools import cached_property
 from typing import Any, Final
 
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
@@ -74,6 +75,51 @@ def require_unchanged(sent: object, received: object, subject: str) -> None:
         if isinstance(before, OrderedDict) and list(old) != list(new):
             raise _changed(subject, path, "Its keys would be reordered. Pass a list of pairs.")
         pending += [(f"{path}.{key}", value, new[key]) for key, value in old.items()]
+
+
+def find_changed_attribute(sent: object, received: object) -> str | None:
+    """Name an attribute that is no field, and that differs between two values with equal fields.
+
+    A private one that the received object lacks does not count, because that is how a cache begins.
+    """
+    pending: list[tuple[Any, Any]] = [(sent, received)]
+    seen = set()
+    while pending:
+        before, after = pending.pop()
+        if before is after or id(before) in seen:
+            continue
+        seen.add(id(before))
+        rebuilt = get_attributes(after)
+        for name, value in get_attributes(before).items():
+            if name in rebuilt:
+                try:
+                    require_unchanged(value, rebuilt[name], "result")
+                    continue
+                except InvalidInput:
+                    pass
+            if name in rebuilt or not name.startswith("_"):
+                return f"{type(before).__name__}.{name}"
+        old, new = _members(before) or {}, _members(after) or {}
+        pending += [(each, new[key]) for key, each in old.items() if key in new]
+    return None
+
+
+def get_attributes(value: object) -> dict[str, Any]:
+    """Return the attributes of a model or a dataclass that are neither fields nor cached properties."""
+    cls = type(value)
+    if isinstance(value, BaseModel):
+        names = set(type(value).__pydantic_fields__)
+    elif is_dataclass(value):
+        names = {each.name for each in fields(value)}
+    else:
+        return {}
+    return {
+        name: each
+        for name, each in getattr(value, "__dict__", {}).items()
+        if name not in names
+        and not name.startswith("__")
+        and not isinstance(getattr(cls, name, None), cached_property)
+    }
 
 
 def require_unmasked(value: object, text: str, subject: str) -> None:

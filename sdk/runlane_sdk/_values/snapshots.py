@@ -17,7 +17,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from types import NoneType
 from typing import Any, Final
 from uuid import UUID
@@ -28,6 +28,7 @@ from pydantic_core import TzInfo
 
 from runlane_sdk._values.codec import Codec
 from runlane_sdk._values.plain_data import has_hidden_state
+from runlane_sdk._values.round_trip import get_attributes
 from runlane_sdk.outcomes import CancelOutcome
 
 MAX_SNAPSHOT_BYTES: Final = 32 * 1024 * 1024
@@ -52,13 +53,14 @@ _UNNAMED_ZONE: Final = re.compile(r"(UTC)?([+-][\d:.]+)?")
 _get_codec: Final = lru_cache(Codec[Any])
 
 
-def take_snapshot(value: object, *, with_hidden: bool = False) -> str | None:
+def take_snapshot(value: object, *, with_hidden: bool = False, with_attributes: bool = False) -> str | None:
     """Return a value's snapshot, or None if it has a part that none can hold, such as a secret.
 
-    Private attributes and excluded fields count as such parts, unless `with_hidden` is set.
+    Private attributes and excluded fields count as such parts, unless `with_hidden` is set. So do the
+    other attributes of a dataclass, unless that or `with_attributes` is set.
     """
     try:
-        return json.dumps(_Writer(with_hidden).write(value), separators=(",", ":"))
+        return json.dumps(_Writer(with_hidden, with_attributes).write(value), separators=(",", ":"))
     except (TypeError, ValueError, RuntimeError):
         return None
 
@@ -218,6 +220,7 @@ def _name(cls: type) -> str:
 @dataclasses.dataclass(frozen=True)
 class _Writer:
     with_hidden: bool
+    with_attributes: bool
 
     def write(self, value: Any) -> Any:
         if type(value) in JSON_SCALARS:
@@ -267,6 +270,8 @@ class _Writer:
 
     def _describe_model(self, model: BaseModel) -> list[Any]:
         cls = type(model)
+        if get_attributes(model) and not has_hidden_state(cls):
+            raise TypeError("Only the model's own code can set its other attributes.")
         private = model.__pydantic_private__ or {}
         self._check_hidden(model, has_private=private != _get_private_defaults(cls))
         fields = {name: each for name, each in vars(model).items() if name in cls.__pydantic_fields__}
@@ -276,13 +281,9 @@ class _Writer:
     def _describe_dataclass(self, value: Any) -> list[Any]:
         """Raises `TypeError` for an object of any other class."""
         fields = {each.name: getattr(value, each.name, None) for each in dataclasses.fields(value)}
-        private = {
-            name: each
-            for name, each in getattr(value, "__dict__", {}).items()
-            if name not in (*fields, "__orig_class__")
-            and not isinstance(getattr(type(value), name, None), cached_property)
-        }
-        self._check_hidden(value, has_private=bool(private))
+        private = get_attributes(value)
+        hidden = [name for name in private if name.startswith("_") or not self.with_attributes]
+        self._check_hidden(value, has_private=bool(hidden))
         return ["dataclass", _name(type(value)), fields | private]
 
     def _check_hidden(self, value: object, *, has_private: bool) -> None:

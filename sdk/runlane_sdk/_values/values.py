@@ -21,6 +21,7 @@ from runlane_sdk._values.json_limits import MAX_DEPTH, find_unstorable, fits_int
 from runlane_sdk._values.plain_data import describe_hidden_state, has_hidden_state
 from runlane_sdk._values.round_trip import (
     drop_derived,
+    find_changed_attribute,
     key_order,
     list_parts,
     require_unchanged,
@@ -102,7 +103,7 @@ class ValueType:
         except (ValidationError, InvalidInput):
             return self.dump(value, "result"), None
         if not (snapshot := take_snapshot(exact)):
-            return self.dump(value, "result"), None
+            return self._dump_for_rebuilding(value, exact)
         stored = wrap(_dump_readable(exact))
         if not self.codec.has_validators:  # A reader must not run them again.
             with suppress(ValueError):
@@ -112,6 +113,19 @@ class ValueType:
         if isinstance(exact, set | frozenset):  # A fan-out pairs the members of both forms.
             stored = wrap(dump_plain(_quote_numbers(sorted(exact, key=repr)), "result"))
         return stored, snapshot
+
+    def _dump_for_rebuilding(self, value: object, exact: object) -> tuple[Any, str | None]:
+        """Dump a result with attributes that are no fields. They are stored only if they would be lost."""
+        stored = self.dump(value, "result")
+        if not (name := find_changed_attribute(exact, self.restore(store(stored)))):
+            return stored, None
+        if not (snapshot := take_snapshot(exact, with_attributes=True)):
+            detail = (
+                f"The result would change, because {name} is no field. Make it a field, or do not set it."
+            )
+            raise InvalidInput(detail, code="work.result")
+        self._check_snapshot(exact, snapshot)
+        return wrap(stored), snapshot
 
     def _require_plain(self, result: object) -> None:
         """Refuse the classes that the annotation does not show. Its own are judged at the deployment."""

@@ -51,7 +51,7 @@ from runlane_sdk.models import Finding, Host, Run, Service, WorkItem
 from runlane_sdk.runner.attempts import encode_attempt_result
 from runlane_sdk.runner.step_payloads import read_step_payload
 from runlane_sdk.runs import ChildRef, RunHandle, StepRef, get_step_id
-from runlane_sdk.steps import GET_JOB_RESULTS, GET_STEP, JobResult, Step, StepTask
+from runlane_sdk.steps import GET_JOB_RESULTS, GET_LARGE_VALUE, GET_STEP, JobResult, Step, StepTask
 from runlane_sdk.testing._api import InlineApi
 from runlane_sdk.testing._runs import get_handler
 from runlane_sdk.testing._snoozes import InlineSnoozes
@@ -380,6 +380,7 @@ class InlineQueue:
             return [] if after else jobs.get(step_id, [])
 
         self.stub(GET_STEP, lambda _: step)
+        self.stub(GET_LARGE_VALUE, lambda _: "")
         self.stub(GET_JOB_RESULTS, get_results)
         return step
 

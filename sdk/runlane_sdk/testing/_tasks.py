@@ -26,6 +26,7 @@ from runlane_sdk.steps import (
     GET_JOB_RESULT,
     GET_JOB_RESULTS,
     GET_JOB_SOURCES,
+    GET_LARGE_VALUE,
     GET_STEP,
     SAVE_VALIDATION,
     JobResult,
@@ -250,6 +251,7 @@ class TaskRunner:
             return read_results(task, step_id, subject_id)
 
         self._host.stub(GET_JOB_SOURCES, lambda _: sources)
+        self._host.stub(GET_LARGE_VALUE, lambda _: "")
         self._host.stub(SAVE_VALIDATION, save_validation)
         self._host.stub(GET_STEP, lambda _: _describe_step(task))
         self._host.stub(GET_JOB_RESULTS, get_results)

@@ -3,6 +3,7 @@
 import hashlib
 from collections.abc import Callable
 from decimal import Decimal
+from typing import Any
 
 from pydantic import BaseModel, field_validator
 
@@ -153,6 +154,32 @@ def order_reading(size: int) -> None:
     reading.follow_up(list_documents(1, size)[0])
 
 
+IMITATION = {"bytes": 5, "__runlane_large__": "a" * 64}
+
+
+class Envelope(BaseModel):
+    data: dict[str, Any]
+
+
+forwarding = Workflow("forwarding", Envelope)
+
+
+@forwarding.step
+def enclose(data: dict[str, Any]) -> list[Any]:
+    return [data, current_step().input["data"]]
+
+
+@forwarding.for_each(enclose)
+def forward(data: Any) -> Any:
+    return data
+
+
+def forward_imitation(client: Client) -> RunHandle:
+    run = forwarding.start(Envelope(data=IMITATION), client=client)
+    assert run.result(forward, WAIT_S) == run.wait().results["enclose"] == [IMITATION] * 2
+    return run
+
+
 def index_documents(client: Client, count: int = 200, size: int = 5_000) -> RunHandle:
     documents = list_documents(count, size)
     for workflow, price in ((checked_indexing, "3.00"), (indexing, "1.50")):
@@ -204,6 +231,7 @@ QUICK: dict[str, Callable[[Client], RunHandle]] = {
     "input": lambda client: index_documents(client, 3, 100_000),
     "children": delegate_documents,
     "shared": lambda client: copy_objects(client, 3, 300_000),
+    "imitation": forward_imitation,
     "report": publish_report,
     "undo": retract_report,
     "chat": lambda client: hold_chat(client, 2, 300_000),

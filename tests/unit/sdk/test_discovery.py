@@ -139,4 +139,12 @@ def test_reference_that_is_tested_during_an_import_only_warns(
     app.write_text(FLOW + "needs = [step for step in flow.steps.values() if step]")
 
     assert list(find_handlers(["store.app"])) == ["store.app.act"]
-    assert "compare it with None" in caplog.text
+    assert "add the parameter `act`" in caplog.text
+
+
+def test_tasks_in_a_dict_are_served(app: Path) -> None:
+    app.write_text(
+        "from runlane_sdk import task\nby_region = {'eu': task(name='sync.eu')(lambda: None), 'other': 1}"
+    )
+
+    assert list(find_handlers(["store.app"])) == ["sync.eu"]

@@ -104,3 +104,39 @@ def test_task_that_fails_does_not_fail_the_step_that_has_enqueued_it() -> None:
         handles[0].result()
     with pytest.raises(ValueError, match="No such address"):
         mail.enqueue()
+
+
+def test_reference_that_is_used_like_its_result_is_refused() -> None:
+    shop = Workflow("forgetful")
+
+    @shop.step
+    def risky() -> bool | None:
+        return None
+
+    @shop.step(needs=[risky])
+    def by_identity() -> bool:
+        return risky is None
+
+    @shop.step(needs=[risky])
+    def by_text() -> list[str]:
+        return [f"{risky} {number}" for number in range(2)]
+
+    @shop.step(needs=[risky])
+    def by_match() -> bool:
+        match risky:
+            case None:
+                return True
+        return False
+
+    @shop.step
+    def by_parameter(risky: bool | None) -> bool:
+        return risky is None
+
+    @shop.step(needs=[risky])
+    def by_call() -> bool:
+        return risky() is None and current_step().result(risky) is None
+
+    refusals = shop.list_refusals()
+
+    assert [each.split("'")[1] for each in refusals] == ["by_identity", "by_text", "by_match"]
+    assert "add the parameter `risky`" in refusals[0]

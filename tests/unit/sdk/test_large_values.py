@@ -34,9 +34,22 @@ def test_split_value_is_small_and_comes_back_as_the_database_would_return_it(val
     stored = store(splitter.split(value))
     snapshot = splitter.split_snapshot(take_snapshot(value))
 
-    assert len(json.dumps(stored, separators=(",", ":"), ensure_ascii=False)) <= 500
+    assert len(json.dumps(stored, separators=(",", ":"), ensure_ascii=False).encode()) <= 500
     assert json.dumps(expand(stored, splitter.texts.__getitem__)) == json.dumps(store(value))
     assert expand_snapshot(snapshot, splitter.texts.__getitem__) == take_snapshot(value)
+
+
+def test_size_is_counted_in_bytes() -> None:
+    assert [is_reference(Splitter(400).split("ż" * count)) for count in (199, 200)] == [False, True]
+
+
+def test_input_that_looks_like_a_reference_is_none() -> None:
+    splitter = Splitter()
+
+    stored = splitter.split_input(app.IMITATION)
+
+    assert not is_reference(stored)
+    assert expand(stored, splitter.texts.__getitem__) == app.IMITATION
 
 
 def test_small_fields_stay_and_equal_parts_are_stored_once() -> None:

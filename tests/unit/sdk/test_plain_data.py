@@ -3,15 +3,18 @@
 import enum
 import threading
 from dataclasses import dataclass
+from datetime import datetime
 from functools import cached_property
-from typing import Any, Self
+from typing import Annotated, Any, Literal, Self, cast
+from uuid import uuid4
 
 import pytest
-from pydantic import BaseModel, ConfigDict, Field, SecretStr, model_validator
+from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, SecretStr, model_validator
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
 
-from runlane_sdk import ApiError, Client, Workflow, task
+from runlane_sdk import ApiError, Client, InvalidInput, Workflow, task
 from runlane_sdk._values.snapshots import restore_snapshot, take_snapshot
+from runlane_sdk._values.values import ValueType
 from runlane_sdk.testing import runlane_event_loop, runlane_queue  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("runlane_queue")
@@ -39,6 +42,27 @@ class Tracked(Titled):
         object.__setattr__(self, "changes", [])
 
 
+class Inherited(Tracked): ...
+
+
+@dataclass
+class Session:
+    password: SecretStr | None
+
+
+class Limited(BaseModel):
+    password: Annotated[SecretStr, Field(min_length=1)]
+    error: type[Exception]
+
+
+class Required(BaseModel):
+    token: str = Field(exclude=True)
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        return self
+
+
 class Page(BaseModel):
     items: list[Tracked] = []
 
@@ -53,7 +77,7 @@ class Login(BaseModel):
 
 class Connected(BaseModel):
     model_config = ConfigDict(arbitrary_types_allowed=True)
-    done: threading.Event
+    done: threading.Event | None
 
 
 class Derived(BaseModel):
@@ -72,7 +96,9 @@ class Slotted:
 
 
 class Cached(BaseModel):
-    password: SecretStr | None = None
+    password: Annotated[SecretStr, PlainSerializer(SecretStr.get_secret_value)] = SecretStr("a")
+    kind: Literal["a"] = "a"
+    when: datetime | None = None
 
     @cached_property
     def size(self) -> int:
@@ -104,8 +130,13 @@ def build_workflow(annotation: Any, value: object = None) -> tuple[Workflow[Any]
         (Tracked, "Tracked is not plain data.*Pass an ID"),
         (dict[str, Page] | None, "Tracked is not plain data"),
         (Hiding, "Hiding.token has exclude=True"),
-        (list[Login], "Login.password is a secret"),
-        (Connected, "Connected.done is a Event, which is not plain data"),
+        (Inherited, "Inherited is not plain data"),
+        (list[Login], "Login.password has a secret"),
+        (list[SecretStr], "It has a secret"),
+        (Session, "Session.password has a secret"),
+        (Limited, "Limited.password has a secret"),
+        (Required, "Required.token has exclude=True"),
+        (Connected, "Connected.done has the type Event, which is not plain data"),
     ],
 )
 def test_annotation_that_cannot_pass_is_refused_before_any_step_runs(
@@ -153,6 +184,54 @@ def test_object_that_no_annotation_shows_is_refused_when_it_is_returned(
     assert "is not plain data" in cause
     assert "Pass an ID" in cause
     assert calls == ["make"]
+
+
+@dataclass
+class Ticket:
+    title: str = "a"
+
+    def __post_init__(self) -> None:
+        self.number = uuid4()
+        self.tags: list[str] = []
+
+
+@dataclass
+class Configured:
+    def __post_init__(self) -> None:
+        self.password = "from the environment"
+        self._lock = threading.Lock()
+
+
+class Doubled(BaseModel):
+    def __init__(self, **values: Any) -> None:
+        super().__init__(**values)
+        object.__setattr__(self, "factor", 2)
+
+
+def test_attribute_that_is_no_field_arrives_unchanged() -> None:
+    ticket = Ticket()
+    ticket.tags.append("urgent")
+    workflow, calls = build_workflow(list[Ticket], [ticket])
+
+    workflow.start()
+
+    assert vars(cast("Any", calls[1])[0]) == vars(ticket)
+
+
+@pytest.mark.parametrize("value", [Configured(), Doubled()], ids=repr)
+def test_attribute_that_its_class_sets_again_is_not_stored(value: object) -> None:
+    declared = ValueType(type(value))
+
+    assert declared.dump_result(value) == ({}, None)
+    assert vars(declared.restore_result({}, None)).keys() == vars(value).keys()
+
+
+def test_attribute_that_cannot_arrive_is_named() -> None:
+    changed = Doubled()
+    vars(changed)["factor"] = 3
+
+    with pytest.raises(InvalidInput, match=r"Doubled\.factor is no field"):
+        ValueType(Doubled).dump_result(changed)
 
 
 def test_stored_object_with_hidden_state_is_built_by_its_own_constructor() -> None:

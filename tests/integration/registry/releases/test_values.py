@@ -3,7 +3,7 @@
 import pytest
 
 from runlane.core.errors import Invalid
-from runlane.registry.releases.model import declare, require_plain_data
+from runlane.registry.releases.model import declare, require_accepted
 from runlane_sdk._transport.protocol import WorkflowSpec
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.deployments import Shop, change
@@ -70,7 +70,7 @@ async def test_open_run_with_large_values_is_moved_to_the_current_release(shop: 
 
 def build_spec(timeout: str, *refusals: str, **step: str) -> WorkflowSpec:
     jobs = {"wait": {"run": "receive", "config": {"timeout": timeout}, **step}}
-    return WorkflowSpec(definition={"name": "order", "jobs": jobs}, refusals=refusals)
+    return WorkflowSpec(definition={"name": "order", "jobs": jobs}, refusals=list(refusals))
 
 
 async def test_workflow_with_a_refused_class_loads_only_if_it_is_already_deployed(
@@ -88,8 +88,13 @@ async def test_workflow_with_a_refused_class_loads_only_if_it_is_already_deploye
         await deploy("3", build_spec("2h", "Item is not plain data."))
 
 
+async def test_check_names_a_refused_class(shop: Shop) -> None:
+    with pytest.raises(AssertionError, match=r"Line\.token has exclude=True"):
+        await shop.check(change(SOURCE, ("#line", "token: str = Field(exclude=True)")))
+
+
 def test_workflow_of_another_workspace_is_not_judged() -> None:
     spec = build_spec("1h", "Item is not plain data.")
 
-    require_plain_data([spec], {}, {})
+    require_accepted([spec], {}, {})
     assert declare("shop", [], spec) == declare("shop", [], build_spec("1h"))

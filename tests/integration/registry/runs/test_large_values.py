@@ -116,13 +116,14 @@ async def test_step_loads_only_what_it_takes(
 
     monkeypatch.setattr(large_values, "load_text", count_loads)
     totals = []
-    for count in (2, 8):
+    for count in (2, 10):
         batch = {"customer": f"c{count}", "documents": app.list_documents(count, 40_000)}
         for workflow in (app.indexing, app.checked_indexing):
             await to_thread((await to_thread(workflow.start, batch, client=client)).wait)
         totals.append(len(loads))
 
-    assert 0 < totals[1] - totals[0] <= totals[0]
+    # Whichever step comes first loads the whole input, but no further element adds a load.
+    assert 0 < totals[1] - totals[0] <= totals[0] + 2
 
 
 async def test_lists_and_search_leave_a_large_field_out(flow: Flow) -> None:
