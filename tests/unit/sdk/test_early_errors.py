@@ -108,10 +108,7 @@ def test_task_that_fails_does_not_fail_the_step_that_has_enqueued_it() -> None:
 
 def test_reference_that_is_used_like_its_result_is_refused() -> None:
     shop = Workflow("forgetful")
-
-    @shop.step
-    def risky() -> bool | None:
-        return None
+    risky: Any = shop.step(lambda: None, step_id="risky")
 
     @shop.step(needs=[risky])
     def by_identity() -> bool:
