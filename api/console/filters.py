@@ -100,7 +100,7 @@ def confirm_matches(
 
 def _describe_filter(name: str, texts: Sequence[str]) -> str:
     text = ", ".join(texts)
-    if name in ("since", "until") and (local := to_input_value(text)):
+    if name in ("since", "until", "failed_since") and (local := to_input_value(text)):
         text = f"{local.replace('T', ' ')} ({get_zone()})"
     return f"{humanize(name)}: {_ANSWERS.get(text, text)}"
 

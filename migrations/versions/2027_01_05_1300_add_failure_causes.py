@@ -72,3 +72,11 @@ ALTER TABLE job_histories
 """)
     with op.get_context().autocommit_block():
         execute(FILL)
+        execute(
+            "DROP INDEX CONCURRENTLY IF EXISTS job_histories_closed "
+            "-- expand-only: only an interrupted run of this migration can have left it"
+        )
+        execute(
+            "CREATE INDEX CONCURRENTLY job_histories_closed ON job_histories (workspace_id, closed_at) "
+            "WHERE closed_at IS NOT NULL"
+        )

@@ -11,7 +11,7 @@ import typer
 from runlane.cli.choices import choices
 from runlane.cli.client import ApiClient, Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import Since, Until, replace_parameter, scope_query, with_scope
+from runlane.cli.options import Since, Until, parse_time, replace_parameter, scope_query, with_scope
 from runlane.cli.output import Column, note, print_json, print_rows
 
 PATH: Final = "/v1/run-operations"
@@ -44,6 +44,14 @@ _OPTIONS: Final = {
     ],
     "failed_step": Annotated[
         str | None, typer.Option("--failed-step", help="Only runs in which this step failed first.")
+    ],
+    "failed_since": Annotated[
+        str | None,
+        typer.Option(
+            parser=parse_time,
+            metavar="TIME",
+            help="Only runs that failed since then, whenever they started: ISO 8601, or an age such as 24h.",
+        ),
     ],
     "release": Annotated[str | None, typer.Option("--release", help="Filter by release, such as shop@1.4.")],
     "kind": Annotated[

@@ -49,7 +49,7 @@ def to_parameters(failures: RunFilter) -> dict[str, str | None]:
         "workflow": failures.workflow,
         "kind": failures.kind,
         "status": "failed",
-        "since": to_parameter(failures.since) if failures.since else None,
+        "failed_since": to_parameter(failures.failed_since) if failures.failed_since else None,
         "was_rerun": "false",
     }
 
@@ -72,7 +72,7 @@ def list_causes(counts: FailureCounts, failures: RunFilter, limit: int) -> Table
         for (error_type, step_id), causes in by_key.items()
     ]
     shown = sorted(groups, key=lambda group: -group.runs)[:limit]
-    note = f"Runs of the last {RECENT_DAYS} days that have not been rerun."
+    note = f"Runs that failed in the last {RECENT_DAYS} days and have not been rerun."
     if others := counts.runs - sum(group.runs for group in shown):
         note += f" Rarer causes have failed another {plural(others, 'run')}."
     columns = [

@@ -153,10 +153,12 @@ async def _load_scans(context: Context, use: WorkspaceUse) -> tuple[list[Block |
     args = context.access.conn, context.access.workspace_id
     kind: RunKind | None = "scan" if use.has_workflows else None
     can_read_runs = context.can(Permission.RUNS_READ) and not context.access.principal.is_limited
-    tasks = None
+    tasks = causes = None
     if can_read_runs:
         failures = select_recent_failures(RunFilter(kind=kind))
-        reasons = await _count_reasons(context, kind, failures, await count_failures(*args, failures))
+        counts = await count_failures(*args, failures)
+        causes = list_causes(counts, failures, _ROWS)
+        reasons = await _count_reasons(context, kind, failures, counts)
         tasks = replace(await _load_tasks(context, reasons), title="Scans that need you")
     actions: list[str | None] = ["/report", "/runs/new"]
     checked, coverage = await _load_coverage(context)
@@ -166,9 +168,9 @@ async def _load_scans(context: Context, use: WorkspaceUse) -> tuple[list[Block |
     if not is_checked and not await has_findings(*args):  # Zeros would look like a clean result.
         recent = await _load_recent_runs(context, kind) if can_read_runs else None
         if coverage.rows:
-            return [tasks, recent, coverage], actions
+            return [tasks, causes, recent, coverage], actions
         prompt = ScanPrompt() if context.can(Permission.RUNS_WRITE) else Notice("No host is known yet.")
-        return [prompt, tasks, recent], []
+        return [prompt, tasks, causes, recent], []
     totals = await count_open_totals(*args, _OPEN.scope)
     days, standings = await read_days_and_standings(*args, _OPEN, _CHART_DAYS)
     worst = await _load_worst_findings(context, _ROWS + 3)
@@ -177,6 +179,7 @@ async def _load_scans(context: Context, use: WorkspaceUse) -> tuple[list[Block |
         Stats([*count_severities(totals, days), checked]),
         Row([worst, list_standings(standings[:_ROWS]), coverage]),
         tasks,
+        causes,
         chart_open_findings(days),
     ], actions
 

@@ -325,7 +325,7 @@ async def _load_filters(
     context: Context, asked: RunFilter, workflows: Sequence[str], use: WorkspaceUse
 ) -> Filters:
     names = ["search", *(["workflow"] if workflows else []), "waits_for", "since", "until", "status"]
-    names += ["started_by", "error_type", "failed_step"]
+    names += ["started_by", "failed_since", "error_type", "failed_step"]
     if use.has_workflows:
         names += ["release", "owes_undo", "has_unknown_pivot", "has_unread", "with_children"]
     if use.has_scans:

@@ -98,7 +98,9 @@ SCHEDULE_COLUMNS: Final = (
 @page("/schedules", Permission.RUNS_READ, "Schedules")
 async def list_schedules(context: Context) -> View:
     found = await rest.list_schedules(context.access, context.query(ScheduleQuery))
-    table = Table(found.items, SCHEDULE_COLUMNS, empty="No schedules yet. Create one to scan regularly.")
+    table = Table(
+        found.items, SCHEDULE_COLUMNS, empty="No schedules yet. Create one to start a run at regular times."
+    )
     return View("Schedules", [table, Pager(found.next)], actions=["/schedules/new"])
 
 

@@ -57,13 +57,14 @@ async def list_workers(context: Context) -> View:
         Column("Last heartbeat", "heartbeat_at", "s"),
     ]
     empty = "None. Only scans need one: choose “Add scan worker”, or run `runlane worker invite`."
+    can_pause = found.items or (await context.load_use()).has_scans
     scanners = [
         Table(
             found.items,
             columns,
             title="Scan workers",
             empty=empty,
-            buttons=["/workers/pause", "/workers/invite"],
+            buttons=[*(["/workers/pause"] if can_pause else []), "/workers/invite"],
         ),
         Pager(found.next),
     ]

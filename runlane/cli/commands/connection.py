@@ -32,7 +32,7 @@ _ATTENTION: Final = {
     "with_unread": ("WITH UNREAD SIGNALS", "--has-unread"),
     "awaiting_approval": ("AWAITING APPROVAL", "--waits-for approval"),
     "blocked": ("BLOCKED RUNS", "--waits-for repair"),
-    "failed": ("FAILED THIS WEEK", "--status failed --since 7d"),
+    "failed": ("FAILED THIS WEEK", "--failed-since 7d"),
 }
 """The heading for each reason why runs need a person, and the options that list them."""
 

@@ -160,7 +160,8 @@ def _print_overview(workflow: dict[str, Any]) -> None:
     name = workflow["name"]
     with open_client() as client:
         runs = list(client.items("/v1/runs", {"workflow": name}, RECENT_ROWS))
-        recent = {"workflow": name, "was_rerun": "false", "since": (datetime.now(UTC) - RECENT).isoformat()}
+        since = (datetime.now(UTC) - RECENT).isoformat()
+        recent = {"workflow": name, "was_rerun": "false", "failed_since": since}
         causes = get_field(client.get("/v1/run-failures", recent), "items", list[Json])
         versions = (
             list(client.items(f"{PATH}/{workflow['id']}/versions", limit=RECENT_ROWS))

@@ -121,13 +121,6 @@ async def count_runs(conn: Connection, workspace_id: UUID, filters: RunFilter) -
     return sum((await count_by_status(conn, workspace_id, filters)).values())
 
 
-async def has_match(conn: Connection, workspace_id: UUID, filters: RunFilter) -> bool:
-    matches = select_runs(workspace_id, await resolve_filter(conn, workspace_id, filters))
-    # Newest first, because without an order the planner would read the table from its oldest run.
-    newest = matches.with_only_columns(job_histories.c.id).order_by(job_histories.c.created_at.desc())
-    return await query.fetch_value(conn, newest.limit(1)) is not None
-
-
 async def count_by_wait(conn: Connection, workspace_id: UUID, filters: RunFilter) -> dict[str, int]:
     """Count the runs that would match with each single value of `waits_for`."""
     return {wait: await count_runs(conn, workspace_id, replace(filters, waits_for=[wait])) for wait in Wait}

@@ -289,6 +289,8 @@ class RunFilter:
     started_by: str | None = None
     since: datetime | None = None
     until: datetime | None = None
+    failed_since: datetime | None = None
+    """Compared with the end of a run, whereas `since` and `until` are compared with its creation."""
     scope: Scope = field(default_factory=Scope)
     """Matches the runs that selected any of its hosts."""
     owes_undo: bool = False
@@ -555,6 +557,8 @@ def _match_state(filters: RunFilter) -> Iterator[query.Condition]:
         yield runs.created_at >= filters.since
     if filters.until is not None:
         yield runs.created_at < filters.until
+    if filters.failed_since is not None:  # Index: job_histories_closed.
+        yield (runs.status == RunStatus.FAILED) & (runs.closed_at >= filters.failed_since)
     if filters.failed_step is not None:
         yield runs.failed_step == filters.failed_step
     if filters.error_type is not None:

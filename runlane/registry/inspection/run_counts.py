@@ -80,8 +80,8 @@ def get_recent_start() -> datetime:
 
 
 def select_recent_failures(filters: RunFilter) -> RunFilter:
-    """Narrow a filter to the failed runs of the last `RECENT_DAYS` days that were not rerun."""
-    return replace(filters, status=[RunStatus.FAILED], since=get_recent_start(), was_rerun=False)
+    """Narrow a filter to the runs that failed in the last `RECENT_DAYS` days and were not rerun."""
+    return replace(filters, status=[RunStatus.FAILED], failed_since=get_recent_start(), was_rerun=False)
 
 
 async def count_failures(conn: Connection, workspace_id: UUID, filters: RunFilter) -> FailureCounts:

@@ -27,7 +27,8 @@ def find_python(directory: Path, python: str) -> str | None:
     """Return the interpreter for the application in `directory`, or None for Runlane's own.
 
     It is the first of these: `python`, the active virtualenv unless that is Runlane's, the environment that
-    uv keeps for the project or its workspace, and the nearest `.venv` in or above `directory`.
+    uv keeps for the project or its workspace, and the nearest `.venv` in or above `directory`. If uv has
+    locked the project, that search ends at the project's root.
     """
     # Links are not resolved, because that would leave the virtual environment.
     if python:
@@ -35,6 +36,8 @@ def find_python(directory: Path, python: str) -> str | None:
     directory = Path(os.path.abspath(directory))
     environments = [folder / ".venv" for folder in (directory, *directory.parents)]
     if root := _find_root(directory):
+        if os.path.isfile(root / "uv.lock"):  # An environment above a project of uv has other packages.
+            environments = [each for each in environments if each.is_relative_to(root)]
         # A folder that has its own environment and is not a project does not belong to the one above it.
         position = 0 if os.path.isfile(directory / "pyproject.toml") else 1
         environments.insert(position, root / (os.environ.get("UV_PROJECT_ENVIRONMENT") or ".venv"))

@@ -31,6 +31,16 @@ async def test_gateway_is_expected_only_once_there_is_a_target(
     assert (before.level, after.level) == ("ok", "warn")
 
 
+async def test_deleted_target_does_not_count(api: ApiHarness, caller: Caller, pool: Pool) -> None:
+    await api.add_target(caller)
+    async with pool.acquire() as conn, conn.transaction():
+        assert await is_scanner_used(conn)
+
+        await conn.execute("UPDATE targets SET deleted_at = now()")
+
+        assert not await is_scanner_used(conn)
+
+
 async def test_another_worker_counts_but_the_own_one_is_retired(pool: Pool, workspace_id: UUID) -> None:
     process = WorkerProcess("host", ["probe"], {"probe": 2}, "1", uuid4())
     async with pool.acquire() as conn, conn.transaction():

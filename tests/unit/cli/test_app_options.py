@@ -86,6 +86,19 @@ def test_nearest_environment_is_used_outside_a_project(
     assert find_python(app, "") == str(own)
 
 
+def test_environment_above_a_project_is_not_used_once_uv_has_locked_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("VIRTUAL_ENV", raising=False)
+    above = write(tmp_path / ".venv/bin/python")
+    project = write(tmp_path / "shop/pyproject.toml", PROJECT.format("shop")).parent
+    assert find_python(project, "") == str(above)
+
+    write(project / "uv.lock")
+
+    assert find_python(project, "") is None
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="Only root can create another user's files.")
 def test_another_users_environment_above_the_application_is_not_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

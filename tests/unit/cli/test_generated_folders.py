@@ -65,3 +65,21 @@ def test_users_own_rules_are_kept(tmp_path: Path, create: Callable[[Path], objec
     create(tmp_path)
 
     assert (tmp_path / ".gitignore").read_text() == "mine\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "has_files", "is_warned"),
+    [("src", True, True), ("state", False, False), (".runlane", True, False)],
+)
+def test_hiding_files_from_a_repository_is_reported_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, name: str, has_files: bool, is_warned: bool
+) -> None:
+    list_staged(tmp_path)
+    (tmp_path / name).mkdir()
+    if has_files:
+        (tmp_path / name / "notes.txt").touch()
+
+    for _ in range(2):
+        prepare_folder(tmp_path / name)
+
+    assert caplog.text.count("Git now ignores everything in") == is_warned

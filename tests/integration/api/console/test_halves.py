@@ -2,10 +2,15 @@
 
 from pathlib import Path
 from typing import Final
+from unittest.mock import Mock
 
 import pytest
 from playwright.async_api import Locator, expect
 
+from api.console.halves import Half, list_halves
+from api.console.routing import Context
+from runlane.registry.inspection.workspace_use import WorkspaceUse
+from runlane.workspaces.api_keys import Permission
 from tests.support.api_harness import ApiHarness, Caller, served
 from tests.support.cli import Terminal
 from tests.support.console import browser
@@ -30,7 +35,15 @@ async def test_workspace_of_workflows_is_shown_nothing_about_scans(
     overview = await console.open("/")
 
     assert (text_of(overview, MAIN_ACTION), text_of(overview, ".tabs")) == ("Start run", "")
-    for path in ("/", "/runs", "/workflows", "/work-items", "/notifications", "/notifications/preferences"):
+    for path in (
+        "/",
+        "/runs",
+        "/workflows",
+        "/work-items",
+        "/notifications",
+        "/notifications/preferences",
+        "/schedules",
+    ):
         page = await console.open(path)
         assert not select(page, "main [name='target'], main [value^='vulnerability']"), path
         assert "scan" not in text_of(page).lower().replace("scan schedule", ""), path
@@ -115,6 +128,42 @@ async def test_overview_names_the_commonest_failure_and_reruns_only_its_runs(
     assert "Reran 3 of 3 runs." in text_of(done)
     assert [run["id"] for run in await flow.list_runs(was_rerun="true")] == victims
     assert "ConnectionError" not in text_of(await console.open("/"), CAUSES)
+
+
+async def test_recent_failures_are_those_that_ended_recently(flow: Flow, console: ConsoleClient) -> None:
+    slow, old = [await fail_order(flow, OUTAGE) for _ in range(2)]
+    pool = flow.runs.api.pool
+    await pool.execute("UPDATE job_histories SET created_at = now() - interval '30 days'")
+    await pool.execute("UPDATE job_histories SET closed_at = now() - interval '8 days' WHERE id = $1", old)
+
+    overview = await console.open("/")
+
+    (link,) = links_of(overview, f"{CAUSES} [data-label='Runs'] a")
+    assert len(select(await console.open(link), "tbody tr")) == 1
+    await console.submit(links_of(overview, f"{CAUSES} .buttons a")[0])
+    assert [run["id"] for run in await flow.list_runs(was_rerun="true")] == [slow]
+
+
+async def test_failure_of_a_workflow_that_scans_is_counted_with_the_scans(
+    flow: Flow, console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    run_id = await fail_order(flow, OUTAGE)
+    await flow.runs.api.pool.execute(
+        "UPDATE job_histories SET kind = (SELECT kind FROM job_histories WHERE id = $2) WHERE id = $1",
+        run_id,
+        ids["run_id"],
+    )
+
+    assert "ConnectionError" in text_of(await console.open("/overview/scans"), CAUSES)
+
+
+@pytest.mark.parametrize(
+    ("permission", "half"), [(Permission.RUNS_READ, Half.WORKFLOWS), (Permission.INVENTORY_READ, Half.SCANS)]
+)
+def test_each_half_needs_its_permission(permission: Permission, half: Half) -> None:
+    context = Mock(spec=Context, can=lambda asked: asked is permission)
+
+    assert list_halves(context, WorkspaceUse(has_scans=True, has_workflow_runs=True)) == [half]
 
 
 async def test_workflow_counts_its_failures_by_step_and_describes_its_steps(

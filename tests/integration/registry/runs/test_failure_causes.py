@@ -88,6 +88,15 @@ async def test_failed_undo_does_not_replace_the_cause(flow: Flow) -> None:
     await _check_cause(flow, "ship", "ConnectionError")
 
 
+async def test_cause_is_the_step_that_failed_first_in_time(flow: Flow) -> None:
+    await flow.start(early=echo(), late=echo())
+    for item, error in zip(reversed(await flow.claim()), (OUTAGE, DECLINED), strict=True):
+        await flow.queue.fail(item.ref, error=error)
+        await flow.advance()
+
+    await _check_cause(flow, "late", "ConnectionError")
+
+
 async def test_refusal_is_a_cause(flow: Flow) -> None:
     await flow.start(gate={"run": "approval"}, pay=echo("gate"))
     await flow.advance()
