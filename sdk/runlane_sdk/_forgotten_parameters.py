@@ -6,41 +6,90 @@ A reference refuses to be tested for truth by itself. It cannot notice `is None`
 import ast
 import inspect
 import textwrap
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from types import CodeType
-from typing import Any
+from types import CodeType, FunctionType
+from typing import Any, Final
 
 from runlane_sdk.runs import StepRef
 
+_MAX_HELPER_DEPTH: Final = 3
+
 
 def list_misused_steps(function: Callable[..., Any]) -> list[StepRef[Any]]:
-    """Return the references that a function compares, matches or formats. Calling them is fine."""
-    function = inspect.unwrap(function)
-    if not (references := _find_references(function)):
-        return []
+    """Return the references that a function compares, matches or formats. Calling them is fine.
+
+    It follows a reference through a local alias, and into the helper functions to which it is passed.
+    """
+    found = {each.step_id: each for each in _find_misuses(inspect.unwrap(function), {}, _MAX_HELPER_DEPTH)}
+    return [found[step_id] for step_id in sorted(found)]
+
+
+def _find_misuses(function: Any, passed: Mapping[str, StepRef[Any]], depth: int) -> Iterator[StepRef[Any]]:
+    """Yield the misused references. `passed` has the parameters for which a caller gives a reference."""
+    variables = _find_variables(function)
+    outer = {name: each for name, each in variables.items() if issubclass(type(each), StepRef)}
+    if not (outer or passed):
+        return
     try:
-        tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
+        nodes = list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function)))))
     except (OSError, TypeError, SyntaxError):  # The source is not available.
-        return []
-    bound = {node.arg for node in ast.walk(tree) if isinstance(node, ast.arg)}
-    bound |= {
-        node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)
+        return
+    bindings = Counter(node.arg for node in nodes if isinstance(node, ast.arg))
+    bindings.update(
+        node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)
+    )
+    references = {name: each for name, each in outer.items() if not bindings[name]}
+    references |= {name: each for name, each in passed.items() if bindings[name] == 1}
+    for node in nodes:
+        match node:
+            case (
+                ast.Assign(targets=[ast.Name(id=alias)], value=ast.Name(id=name))
+                | ast.AnnAssign(target=ast.Name(id=alias), value=ast.Name(id=name))
+            ) if name in references and bindings[alias] == 1:
+                references[alias] = references[name]
+
+    def resolve(operand: ast.expr) -> StepRef[Any] | None:
+        return references.get(operand.id) if isinstance(operand, ast.Name) else None
+
+    for node in nodes:
+        yield from (each for each in map(resolve, _list_read_operands(node)) if each is not None)
+        match node:
+            case ast.Call(func=ast.Name(id=name), args=args, keywords=keywords) if (
+                depth and not bindings[name]
+            ):
+                if type(helper := variables.get(name)) is FunctionType:
+                    given = {each.arg: resolve(each.value) for each in keywords if each.arg}
+                    if arguments := _bind_references(helper, [resolve(each) for each in args], given):
+                        yield from _find_misuses(inspect.unwrap(helper), arguments, depth - 1)
+
+
+def _bind_references(
+    helper: Callable[..., Any], args: list[StepRef[Any] | None], keywords: Mapping[str, StepRef[Any] | None]
+) -> dict[str, StepRef[Any]]:
+    """Return the parameters that get a reference, except those whose annotation asks for one."""
+    try:
+        bound = inspect.signature(helper).bind_partial(*args, **keywords)
+    except (TypeError, ValueError):
+        return {}
+    parameters = bound.signature.parameters
+    return {
+        name: each
+        for name, each in bound.arguments.items()
+        if isinstance(each, StepRef) and "Ref" not in str(parameters[name].annotation)
     }
-    operands = (each for node in ast.walk(tree) for each in _list_read_operands(node))
-    names = {each.id for each in operands if isinstance(each, ast.Name)} - bound
-    return [references[name] for name in sorted(names & references.keys())]
 
 
-def _find_references(function: Any) -> dict[str, StepRef[Any]]:
-    """Return the references among the global and enclosing variables that a function names."""
+def _find_variables(function: Any) -> dict[str, Any]:
+    """Return the values of the global and enclosing variables that a function names."""
     if not isinstance(code := getattr(function, "__code__", None), CodeType):
         return {}
     variables = {name: function.__globals__.get(name) for name in _list_names(code)}
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # The variable has no value yet.
             variables[name] = cell.cell_contents
-    return {name: each for name, each in variables.items() if issubclass(type(each), StepRef)}
+    return variables
 
 
 def _list_names(code: CodeType) -> Iterator[str]:

@@ -18,7 +18,14 @@ from itertools import takewhile
 from types import GenericAlias, NoneType
 from typing import Any, Final, Literal, NoReturn, TypedDict, TypeVar
 
-from pydantic import BaseModel, PydanticUserError, SecretBytes, SecretStr, ValidationError
+from pydantic import (
+    BaseModel,
+    PydanticSchemaGenerationError,
+    PydanticUserError,
+    SecretBytes,
+    SecretStr,
+    ValidationError,
+)
 
 from runlane_sdk._engine.arguments import ELEMENT, INPUT, RESULT, RESULT_PARAMETER
 from runlane_sdk._engine.definitions.credentials import find_credentials, may_be_credential
@@ -154,7 +161,15 @@ class StepBuilder:
         config = {name: dump_option(each) for name, each in self._fixed.items()}
         if not task.takes_any_keyword and (unknown := config.keys() - task.parameters.keys()):
             self.refuse(f"has no parameter {min(unknown)!r}. Remove it from config=.")
-        for name, problem in _find_wrong_arguments(task, config).items():
+        try:
+            wrong = _find_wrong_arguments(task, config)
+        except PydanticSchemaGenerationError as error:
+            named = re.search(r"schema for (.+?)\. Set", error.message)
+            self.refuse(
+                f"takes {named[1] if named else 'a type'}, which is not plain data. "
+                "Annotate the parameter with the model, dataclass or built-in type that it gets."
+            )
+        for name, problem in wrong.items():
             self.refuse(f"has {config[name]!r:.80} for {name!r}. {problem}. Correct it in config=.")
         arguments = {}
         for name, annotation in task.parameters.items():

@@ -81,6 +81,7 @@ def restore_snapshot(snapshot: str, classes: Collection[type], find_module: Find
         ImportError,
         OSError,
         RuntimeError,
+        re.error,
     ) as error:
         raise ValueError(f"Cannot restore the value: {error!s:.200}") from error
 
@@ -262,6 +263,8 @@ class _Writer:
         if cls is datetime and not isinstance(value.tzinfo, TzInfo):
             name = value.tzname() or ""
             return ["datetime", value.isoformat(), None if _UNNAMED_ZONE.fullmatch(name) else name]
+        if cls is re.Pattern:
+            return ["pattern", value.pattern, value.flags]
         if _SCALAR_CLASS.fullmatch(_name(cls)):
             return ["scalar", _name(cls), json.loads(_get_codec(cls).encode(value))]
         if isinstance(value, JSON_SCALARS):  # A subclass, such as NumPy's float.
@@ -338,6 +341,9 @@ class _Reader:
         if not zone_name:
             return parsed
         return parsed.replace(tzinfo=timezone(parsed.utcoffset() or timedelta(), zone_name))
+
+    def _read_pattern(self, pattern: str | bytes, flags: int) -> object:
+        return re.compile(pattern, flags & ~re.DEBUG)
 
     def _read_scalar(self, name: str, plain: object) -> object:
         if not _SCALAR_CLASS.fullmatch(name):

@@ -116,7 +116,13 @@ class ValueType:
 
     def _dump_for_rebuilding(self, value: object, exact: object) -> tuple[Any, str | None]:
         """Dump a result with attributes that are no fields. They are stored only if they would be lost."""
-        stored = self.dump(value, "result")
+        try:
+            stored = self.dump(value, "result")
+        except InvalidInput:  # For example, `__post_init__` would convert a field again.
+            if not (snapshot := take_snapshot(exact, with_attributes=True)):
+                raise
+            self._check_snapshot(exact, snapshot)
+            return wrap(_dump_readable(exact)), snapshot
         if not (name := find_changed_attribute(exact, self.restore(store(stored)))):
             return stored, None
         if not (snapshot := take_snapshot(exact, with_attributes=True)):

@@ -1,12 +1,12 @@
 """Mistakes fail early, and an option means the same in a step as in a task."""
 
 from datetime import UTC, date, datetime
-from typing import Any, Literal
+from typing import Any, Literal, Protocol
 
 import pytest
 from pydantic import BaseModel
 
-from runlane_sdk import RunFailed, Skip, WorkFailed, Workflow, current_step, task
+from runlane_sdk import InvalidInput, RunFailed, Skip, StepRef, WorkFailed, Workflow, current_step, task
 from runlane_sdk.testing import runlane_event_loop, runlane_queue  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("runlane_queue")
@@ -137,3 +137,53 @@ def test_reference_that_is_used_like_its_result_is_refused() -> None:
 
     assert [each.split("'")[1] for each in refusals] == ["by_identity", "by_text", "by_match"]
     assert "add the parameter `risky`" in refusals[0]
+
+
+def price(coupon: Any, base: int = 10) -> int:
+    return base if coupon is None else base - 1
+
+
+def price_twice(offer: Any) -> int:
+    return 2 * price(base=5, coupon=offer)
+
+
+def look_up(step: Any) -> object:
+    return current_step().result(step)
+
+
+def look_up_if_given(step: StepRef[Any] | None) -> object:
+    return None if step is None else current_step().result(step)
+
+
+def test_reference_is_followed_through_aliases_and_helpers() -> None:
+    shop = Workflow("indirect")
+    coupon: Any = shop.step(lambda: None, step_id="coupon")
+
+    @shop.step(needs=[coupon])
+    def by_alias() -> bool:
+        offer = coupon
+        return offer is None
+
+    @shop.step(needs=[coupon])
+    def by_helper() -> int:
+        return price_twice(coupon)
+
+    @shop.step(needs=[coupon])
+    def by_result() -> int:
+        offer = coupon
+        offer = look_up(offer)
+        return price(offer) + price(look_up(coupon)) + price(look_up_if_given(coupon))
+
+    assert [each.split("'")[1] for each in shop.list_refusals()] == ["by_alias", "by_helper"]
+
+
+class Named(Protocol):
+    name: str
+
+
+def test_parameter_that_is_not_plain_data_is_refused_with_a_remedy() -> None:
+    def greet(user: Named) -> str:
+        return user.name
+
+    with pytest.raises(InvalidInput, match=r"greet.*Named.*not plain data\. Annotate the"):
+        Workflow("greetings").step(greet)

@@ -1,6 +1,7 @@
 """Only plain data passes between steps. Other classes are refused as early as they can be known."""
 
 import enum
+import re
 import threading
 from dataclasses import dataclass
 from datetime import datetime
@@ -216,6 +217,32 @@ def test_attribute_that_is_no_field_arrives_unchanged() -> None:
     workflow.start()
 
     assert vars(cast("Any", calls[1])[0]) == vars(ticket)
+
+
+@dataclass
+class Price:
+    cents: int
+
+    def __post_init__(self) -> None:
+        self.cents *= 100
+        self.label = f"{self.cents}c"
+
+
+def test_converted_field_arrives_with_the_attribute_that_is_derived_from_it() -> None:
+    workflow, calls = build_workflow(Price, Price(2))
+
+    workflow.start()
+
+    assert vars(calls[1]) == {"cents": 200, "label": "200c"}
+
+
+def test_regular_expression_keeps_its_flags() -> None:
+    pattern = re.compile("a", re.IGNORECASE)
+    workflow, calls = build_workflow(re.Pattern[str], pattern)
+
+    workflow.start()
+
+    assert calls[1] == pattern
 
 
 @pytest.mark.parametrize("value", [Configured(), Doubled()], ids=repr)
