@@ -28,7 +28,7 @@ BEGIN
         WHEN h.failure ^@ 'The run could not start.' THEN 'not_started'
         WHEN child.error_type IS NOT NULL THEN child.error_type
         WHEN j.reason = 'task_failed' THEN left(coalesce(
-          substring(e.message FROM '^(?:[\w.<>]+\.)?([A-Z_]\w*)(?:: |\n|$)'),
+          substring(e.message FROM '^(?:[\w.<>]+\.)?((?![a-z0-9])\w+)(?:: |\n|$)'),
           substring(e.message FROM '^([\w.]+): '), j.reason), 100)
         WHEN s.status = 'failed' THEN j.reason
         WHEN h.failure IS NOT NULL THEN 'timed_out'

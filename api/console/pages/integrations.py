@@ -148,7 +148,7 @@ async def list_integrations(context: Context) -> View:
     table = Table(
         found.items,
         CHANNEL_COLUMNS,
-        empty="No integrations yet. Send findings to chat, email, a tracker or a webhook.",
+        empty="No integrations yet. Send failures and findings to chat, email, a tracker or a webhook.",
     )
     return View("Integrations", [table, Pager(found.next)], actions=["/integrations/new"])
 

@@ -13,7 +13,7 @@ from fastapi import Response
 from api.console.components import Column, Facts, Link, Mono, Pager, Status, Table, View, id_link
 from api.console.formatting import duration, humanize, sentence
 from api.console.forms import Done, Field, Form, Versioned, invalid_fields, validate
-from api.console.pages.scan_form import SHARED_OPTIONS, ScanForm, load_scan_fields, resolve_scan
+from api.console.pages.scan_form import INPUT, SHARED_OPTIONS, ScanForm, load_scan_fields, resolve_scan
 from api.console.routing import Context, action, page
 from api.console.schedule_presets import PRESETS, from_cron, to_cron
 from api.dependencies import PageQuery
@@ -29,6 +29,7 @@ from api.schedules.schemas import (
 )
 from api.schemas import ReasonRequest
 from runlane.core.schedule_spec import Overlap
+from runlane.registry.definitions.service import list_definition_names
 from runlane.registry.scan_jobs.rotation import DEFAULT_MAX_AGE_DAYS
 from runlane.workspaces.api_keys import Permission
 
@@ -47,13 +48,23 @@ class ScheduleForm(ScanForm, Versioned):
     overlap: Overlap = Overlap.SKIP
 
 
-async def _load_fields(context: Context) -> list[Field]:
-    return [
+async def _load_fields(context: Context, *, has_scope: bool = False) -> list[Field]:
+    """Return the form's fields. Those for scans are left out if the workspace only runs workflows."""
+    timing = [
         Field("name"),
         Field("repeat", help="", choices=PRESETS | {_CUSTOM: "By cron expression"}, default="* * *"),
         Field("at", "Time", default="02:00"),
         Field("cron", "Cron expression", "“0 */6 * * *” is every six hours.", default="0 */6 * * *"),
         Field("time_zone", help="Such as Europe/Berlin."),
+    ]
+    overlap = Field("overlap", "If the last run is unfinished")
+    if not (has_scope or (await context.load_use()).has_scans):
+        names = await list_definition_names(context.access.conn, context.access.workspace_id)
+        if choices := {name: name for name in names.values()}:
+            workflow = Field("definition", "Workflow", "", choices=choices, default=next(iter(choices)))
+            return [*timing, workflow, INPUT, overlap, Field("priority", is_advanced=True)]
+    return [
+        *timing,
         *await load_scan_fields(context),
         Field(
             "changed", "Scan by change", "Checks what is new or changed, and the rest in turn.", default=True
@@ -61,7 +72,7 @@ async def _load_fields(context: Context) -> list[Field]:
         Field(
             "max_age_days", "Check everything within (days)", is_advanced=True, default=DEFAULT_MAX_AGE_DAYS
         ),
-        Field("overlap", "If the last run is unfinished"),
+        overlap,
     ]
 
 
@@ -148,9 +159,13 @@ async def create_schedule(context: Context) -> Form:
         return Done("Schedule created.", f"/schedules/{schedule.id}")
 
     fields = await _load_fields(context)
-    return Form(
-        "Tags and projects are evaluated each time the run starts.", submit, model=ScheduleForm, fields=fields
+    can_scan = any(each.name == "tag" for each in fields)
+    text = (
+        "Tags and projects are evaluated each time the run starts."
+        if can_scan
+        else "Each run gets the same input."
     )
+    return Form(text, submit, model=ScheduleForm, fields=fields)
 
 
 @action("/schedules/{schedule_id:uuid}/edit", Permission.RUNS_WRITE, "Edit schedule")
@@ -182,7 +197,7 @@ async def edit_schedule(context: Context, schedule_id: UUID) -> Form:
         "definition": run.definition if isinstance(run.definition, str) else _UNCHANGED,
     }
     fields = [Field("version", kind="hidden", default=schedule.version)]
-    for field in await _load_fields(context):
+    for field in await _load_fields(context, has_scope=bool(run.scope)):
         value, choices = current.get(field.name), field.choices
         if choices and value and value not in choices:
             choices = {str(value): str(value), **choices}

@@ -131,7 +131,21 @@ def edit(definition: DefinitionName = "@last", as_json: JsonFlag = False) -> Non
 @app.command("list")
 def list_workflows(as_json: JsonFlag = False) -> None:
     """List the saved and built-in workflows, with their triggers, failure rates and durations."""
-    print_items([each if as_json else _to_row(each) for each in _load_all()], COLUMNS, as_json=as_json)
+    workflows = _load_all()
+    in_use = [each for each in workflows if each["id"] or each["schedules"] or each["statistics"]["runs"]]
+    if not as_json and in_use and not _may_have_targets():
+        workflows = in_use
+    print_items([each if as_json else _to_row(each) for each in workflows], COLUMNS, as_json=as_json)
+
+
+def _may_have_targets() -> bool:
+    with open_client() as client:
+        try:
+            return any(client.items("/v1/targets", limit=1))
+        except CommandError as error:
+            if error.cause.code != "key.permission":
+                raise
+    return True
 
 
 @app.command("show")

@@ -28,7 +28,7 @@ UNKNOWN: Final = "unknown"
 MAX_ERROR_TYPE_CHARS: Final = 100
 
 # Workers of every version begin a task's error as Python does: with its class, or else with Runlane's code.
-_ERROR_CLASS: Final = re.compile(r"(?:[\w.<>]+\.)?([A-Z_]\w*)(?=: |\n|$)|([\w.]+)(?=: )")
+_ERROR_CLASS: Final = re.compile(r"(?:[\w.<>]+\.)?((?![a-z0-9])\w+)(?=: |\n|$)|([\w.]+)(?=: )")
 
 # A saga cancels steps because another has failed, so a cancelled step comes first only after a timeout.
 # Indexes: the unique key of `jobs`, and job_histories_children.

@@ -49,6 +49,28 @@ async def test_workspace_of_workflows_is_shown_nothing_about_scans(
         assert "scan" not in text_of(page).lower().replace("scan schedule", ""), path
 
 
+async def test_workflow_is_scheduled_and_listed_without_scans_until_there_is_a_target(
+    flow: Flow, console: ConsoleClient, tmp_path: Path
+) -> None:
+    await flow.save("report", {"work": echo()})
+    api = flow.runs.api
+
+    form = await console.open("/schedules/new")
+    created = await console.submit("/schedules/new", {"name": "Nightly", "input": '{"day": 1}'})
+    edited = await console.submit(links_of(created, "a[href$='/edit']")[0], {"name": "Daily"})
+
+    assert "scan" not in text_of(form, "main").lower()
+    assert [each in text_of(edited) for each in ("Daily", "Definition report", '{"day": 1}')] == [True] * 3
+    async with served(api.app) as url:
+        terminal = Terminal(url, flow.runs.caller.key, tmp_path, api.settings)
+        before = await terminal.run("workflow", "list")
+        await api.add_target(flow.runs.caller)
+        after = await terminal.run("workflow", "list")
+    assert "report" in before.out
+    assert ["domain_discovery" in each.out for each in (before, after)] == [False, True]
+    assert select(await console.open("/schedules/new"), "[name='target']")
+
+
 async def test_workspace_of_scans_is_shown_no_filter_for_workflows(
     console: ConsoleClient, ids: dict[str, str]
 ) -> None:

@@ -65,6 +65,7 @@ async def _check_cause(flow: Flow, step_id: str | None, error_type: str | None) 
         (DECLINED, "CardDeclined"),
         ("TimeoutError\n  Traceback (most recent call last):", "TimeoutError"),
         ("shop.pay.<locals>.Refused: no", "Refused"),
+        ("shop.pay.ÜberFehler: nein", "ÜberFehler"),
         ("socket.gaierror: [Errno -2] Name or service not known", "socket.gaierror"),
         ("work.timed_out: The attempt exceeded its timeout of 5 s.", "work.timed_out"),
         ("The parcel 7 is heavy: 31 kg", "task_failed"),
