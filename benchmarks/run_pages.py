@@ -89,7 +89,7 @@ SELECT workspace_id, id, value, now(), now() FROM target
 # It reads what was seeded, and not the columns that the pages read.
 _PLAIN_COUNT: Final = """
 SELECT count(*) FROM seed
-WHERE status = 'failed' AND at >= $1 AND error_type = $2 AND step_id = coalesce($3, step_id)
+WHERE status = 'failed' AND at + interval '1 s' >= $1 AND error_type = $2 AND step_id = coalesce($3, step_id)
   AND ($4 OR n % 10 <> 0)
 """
 
@@ -150,7 +150,7 @@ async def _check_counts(admin: Connection, console: ConsoleClient, path: str) ->
     for link in links:
         filters = httpx2.URL(str(link.attributes["href"])).params
         cause = filters["error_type"], filters.get("failed_step")
-        since = datetime.fromisoformat(filters["since"])
+        since = datetime.fromisoformat(filters["failed_since"])
         expected = await admin.fetchval(_PLAIN_COUNT, since, *cause, "workflow" in filters)
         wrong += link.text() != f"{expected:,}"
         announce(f"{path[:10]} {cause}: the page has {link.text()}, and SQL {expected:,}")

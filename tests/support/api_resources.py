@@ -1,6 +1,7 @@
 """Create one resource of every type, for tests that call every API operation."""
 
 from collections.abc import Iterator, Mapping
+from hashlib import sha256
 from uuid import UUID, uuid4
 
 from fastapi.routing import APIRoute
@@ -8,6 +9,7 @@ from fastapi.routing import APIRoute
 from api.worker_protocol import routes as worker_routes
 from runlane.db.connection import Pool
 from runlane.scanning.tools.checks import get_release
+from runlane.work import large_values
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.factories import LOCATE_FINDINGS, insert_related_domain, insert_session
 from tests.support.work.work_queue_harness import QueueHarness, item
@@ -146,6 +148,10 @@ async def _insert_internal_resources(harness: ApiHarness, workspace_id: UUID, ru
         uuid4().bytes * 2,
     )
     ids = {"worker_id": str(worker), "screenshot_id": str(uuid4())}
+    ids["digest"] = sha256(b'"large"').hexdigest()
+    async with harness.pool.acquire() as conn:
+        holder = large_values.Holder(workspace_id, UUID(run))
+        await large_values.store(conn, holder, {ids["digest"]: '"large"'})
     ids |= await insert_findings(harness, workspace_id)
     await insert_related_domain(harness.pool, workspace_id, "unrelated.test")
     ids["related_id"] = await insert_related_domain(harness.pool, workspace_id, "related.test")

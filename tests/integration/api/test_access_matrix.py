@@ -449,7 +449,7 @@ async def test_lists_hide_resources_of_another_workspace(api: ApiHarness) -> Non
         hidden = {path: (await ours.http.get(path)).text for path in paths}
         shown = "".join([(await theirs.http.get(path)).text for path in paths])
 
-    unlisted = ("revision", "screenshot_id", "step_id", "delivery_id", "lane")
+    unlisted = ("revision", "screenshot_id", "step_id", "delivery_id", "lane", "digest")
     listed = set(ids.values()) - {ids[name] for name in unlisted}
     assert not [thing for thing in listed if thing not in shown]
     assert not [(path, thing) for path, text in hidden.items() for thing in listed if thing in text]
