@@ -17,7 +17,6 @@ from runlane.cli.output import (
     print_rows,
 )
 from runlane.core.escape_codes import strip_escape_codes
-from runlane_sdk._values.large_values import format_size, replace_references
 
 POLL_S: Final = 1.0
 _LATE_WRITES: Final = timedelta(seconds=15)
@@ -38,6 +37,7 @@ _ATTEMPT_COLUMNS: Final = (
 
 def format_value(run_id: object, stored: object) -> str:
     """Return a run's value as JSON, with the command that downloads each large part in place of that part."""
+    from runlane_sdk._values.large_values import format_size, replace_references
 
     def describe(digest: str, size: int) -> str:
         return f"({format_size(size)}: runlane api GET runs/{run_id}/values/{digest})"

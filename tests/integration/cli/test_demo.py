@@ -49,7 +49,7 @@ def test_each_effect_must_be_undone_once_in_reverse_order(undos: list[str], is_r
 
 
 def test_lines_may_be_reserved_in_any_order() -> None:
-    entries = ["reserve lamp", "reserve desk", "reserve chair", "invoice 1250", "ship ch_1001"]
+    entries = ["reserve lamp", "reserve desk", "reserve chair", "invoice 1250", "ship ch_1001 by rail"]
 
     assert not OrderResult("1001", "", "completed", 9, entries).problems
 

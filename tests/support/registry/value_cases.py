@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from random import Random
 from types import GenericAlias
 from typing import Annotated, Any
@@ -20,6 +21,7 @@ from zoneinfo import ZoneInfo
 from pydantic import AfterValidator, BaseModel, Field, create_model
 
 from runlane_sdk import Client, Error, PermanentError, RunHandle, Workflow, current_step, task
+from runlane_sdk._values.large_values import expand
 
 NONE = inspect.Parameter.empty
 
@@ -170,7 +172,8 @@ class Case:
             jobs: Any = self.run.client.items(
                 f"/v1/runs/{run.id}/steps/{step_id}/results", {"sort": "position"}
             )
-            results[step_id] = [job["value"] for job in jobs if job["status"] == "completed"]
+            values = [job["value"] for job in jobs if job["status"] == "completed"]
+            results[step_id] = expand(values, partial(self.run.client.get_large_value, run.id))
         # An undo gets None if its step has failed.
         expected = describe(None) if run.statuses.get("value") == "failed" else self.expected
         assert all(each[0] == expected for each in results.get("read", ())), (run.name, results)

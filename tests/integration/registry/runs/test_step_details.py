@@ -131,4 +131,6 @@ async def test_console_has_a_failure_and_its_whole_log_only_on_its_step(flow: Fl
         assert "the end" in text_of(page, ".log")
         assert (await console.http.get(download)).text.endswith("the end\nit broke\n")
         assert "work item" not in text_of(await console.open("/"))
-        assert "leaves out 1 item of steps" in text_of(await console.open("/work-items/retry-all"))
+        assert "Retry 0 failed work items" in text_of(await console.open("/work-items/retry-all"))
+        by_kind = await console.open("/work-items/retry-all?kind=steps.echo")
+        assert "leaves out 1 item of steps" in text_of(by_kind)
