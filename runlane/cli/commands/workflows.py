@@ -132,7 +132,7 @@ def edit(definition: DefinitionName = "@last", as_json: JsonFlag = False) -> Non
 def list_workflows(as_json: JsonFlag = False) -> None:
     """List the saved and built-in workflows, with their triggers, failure rates and durations."""
     workflows = _load_all()
-    in_use = [each for each in workflows if each["id"] or each["schedules"] or each["statistics"]["runs"]]
+    in_use = [each for each in workflows if each["id"] or each["schedules"] or _to_row(each)["runs"]]
     if not as_json and in_use and not _may_have_targets():
         workflows = in_use
     print_items([each if as_json else _to_row(each) for each in workflows], COLUMNS, as_json=as_json)
