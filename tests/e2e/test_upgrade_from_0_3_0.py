@@ -1,6 +1,7 @@
 """Open runs of every kind finish once after an upgrade from 0.3.0, and after a rollback to it."""
 
 import asyncio
+import json
 import sys
 from collections import Counter
 from dataclasses import dataclass
@@ -11,7 +12,7 @@ import pytest
 
 from runlane.cli.errors import CommandError
 from runlane.db.commands import nudge_runs
-from runlane.db.connection import open_connection
+from runlane.db.connection import Record, open_connection
 from runlane.local.embedded.urls import running_environment
 from runlane.maintenance.migrate import get_revision, head
 from runlane.maintenance.upgrade_check import PREVIOUS_REVISION, PREVIOUS_VERSION
@@ -30,7 +31,7 @@ from decimal import Decimal
 from pathlib import Path
 
 from pydantic import BaseModel
-from runlane_sdk import PermanentError, Workflow
+from runlane_sdk import PermanentError, Workflow, task
 
 FOLDER = Path(os.environ["RESTORE_FOLDER"])
 
@@ -155,12 +156,36 @@ def load(order: Order) -> Order:
 @catalog.repeat
 def more(load: Order) -> Order | None:
     return load if load.page <= 3 else None
+
+# The first iteration of this loop is busy, and two more values are queued.
+cart = Workflow("cart", Order)
+cart.receive("item", str)
+
+@cart.step
+def add(name: str, item: str) -> None:
+    block(name, "add")
+    record(name, f"add {item}")
+
+@cart.repeat
+def shop(order: Order, item: str, add: None) -> Order | None:
+    return None if item == "milk" else order
+
+report = Workflow("report", Order)
+
+@report.step
+def summarize(name: str) -> None:
+    record(name, "summarize")
+
+@task
+def bill(name: str, customer: str) -> None:
+    record(name, f"bill {customer}")
 """
 
 EFFECTS_BEFORE = ("double 1.50", "double 2.50", "charge", "reserve", "hold", "hold", "hold", "load 1")
 EFFECTS_AFTER = (
     *("write", "remind", "book 7.25", "double 3.50", "total 15.00", "ship", "release 12A"),
     *("pay", "unhold", "pay", "deliver 9.90", "load 2", "load 3"),
+    *("add tea", "add rice", "add milk", "summarize", "bill default", "bill second"),
 )
 OUTCOMES = {
     ("export", "completed"): 1,
@@ -173,6 +198,8 @@ OUTCOMES = {
     ("loan", "failed"): 1,
     ("purchase", "completed"): 1,
     ("catalog", "completed"): 3,
+    ("cart", "completed"): 3,
+    ("report", "completed"): 1,
 }
 
 _AT_APPROVAL = """
@@ -185,8 +212,13 @@ _SKIP_A_DAY = "UPDATE jobs SET due_at = due_at - interval '1 day' WHERE run_id =
 _CANCELLATION = "SELECT cancellation FROM job_histories WHERE id = $1"
 _ALL_HAVE_ENDED = "SELECT bool_and(closed_at IS NOT NULL) FROM job_histories"
 _OWING_RUNS = "SELECT id::text FROM job_histories WHERE owed_undos <> '{}'"
-_RUNS = "SELECT id::text, name, status FROM job_histories WHERE input ->> 'name' = $1"
+_RUNS = (
+    "SELECT id::text, definition ->> 'name' AS name, status FROM job_histories WHERE input ->> 'name' = $1"
+)
 _FINDINGS = "SELECT count(*) FROM vulnerabilities WHERE url = $1"
+_TRIAGE = "SELECT id::text, status, severity_override FROM vulnerabilities WHERE url ^@ $1 ORDER BY url, id"
+_BILL_TOMORROW = "SELECT runlane_enqueue($1, 'shop.bill', $2::text::jsonb, delay => '1 day')"
+_BILL_NOW = "UPDATE work_items SET run_after = now() WHERE kind = 'shop.bill' AND run_after > now()"
 _REPEATED_EVENTS = """
 SELECT type, data ->> 'run_id', data ->> 'step_id' FROM outbox
 WHERE type ~ '^workflow[.](run|step|approval)[.]' GROUP BY 1, 2, 3 HAVING count(*) > 1
@@ -196,6 +228,10 @@ WHERE type ~ '^workflow[.](run|step|approval)[.]' GROUP BY 1, 2, 3 HAVING count(
 def leak_settings(request: Request) -> Reply:
     if request.target == "/.env":
         return Reply(b"APP_ENV=production\nDB_PASSWORD=example\n")
+    if request.target == "/.git/config":
+        return Reply(b"[core]\n\trepositoryformatversion = 0\n\tbare = false\n")
+    if request.target == "/.git/HEAD":
+        return Reply(b"ref: refs/heads/main\n")
     return page("<title>Shop</title>") if request.target == "/" else Reply(status=404)
 
 
@@ -210,6 +246,9 @@ class OpenWork:
     refused_loan: str
     scan: str
     pause: str
+    schedule: str
+    triaged_site: WebServer
+    triage: list[Record]
 
 
 def count_effects(version: Version, name: str) -> Counter[str]:
@@ -227,13 +266,35 @@ async def approve(version: Version, run_id: str) -> None:
     await version.post(f"/runs/{run_id}/steps/review/approve")
 
 
-async def leave_work(version: Version, name: str, site: WebServer) -> OpenWork:
-    workflows = dict.fromkeys(workflow for workflow, _ in OUTCOMES)
+async def read_triage(version: Version, site: WebServer) -> list[Record]:
+    return await version.pool.fetch(_TRIAGE, f"http://{site.host}:{site.port}/")
+
+
+async def triage_findings(version: Version, site: WebServer) -> list[Record]:
+    """Scan a site, accept one finding at a lower severity and dismiss another."""
+    await version.scan(site, "--complete")
+    first, second, *_ = await read_triage(version, site)
+    accepted = {"status": "accepted", "severity_override": "low", "reason": "Internal only"}
+    await version.post(f"/findings/{first['id']}/triage", **accepted)
+    await version.post(f"/findings/{second['id']}/triage", status="false_positive", reason="A sample")
+    return await read_triage(version, site)
+
+
+async def leave_work(version: Version, name: str, site: WebServer, triaged_site: WebServer) -> OpenWork:
+    triage = await triage_findings(version, triaged_site)
+    yearly = {"name": name, "definition": "report", "cron": "0 3 29 2 *", "input": {"name": name}}
+    schedule = await version.post("/schedules", **yearly)
+    async with open_connection(running_environment(version.folder)["RUNLANE_DATABASE_URL"]) as owner:
+        for workspace in ("default", "second"):
+            await owner.execute(_BILL_TOMORROW, workspace, json.dumps({"name": name, "customer": workspace}))
+    workflows = dict.fromkeys(workflow for workflow, _ in OUTCOMES if workflow != "report")
     runs = {each: await version.start(each, input={"name": name}) for each in workflows}
     refused_loan = await version.start("loan", input={"name": name})
     scan, pause = await start_paused_scan(version, site)
 
-    for step in ("write", "double", "ship"):
+    for item in ("tea", "rice", "milk"):
+        await version.post(f"/runs/{runs['cart']}/steps/item/send", value=item, key=item)
+    for step in ("write", "double", "ship", "add"):
         await until((version.folder / f"{name}.{step}").exists, LIMIT_S)
     await version.wait_for(_DOUBLED, runs["basket"])
     await version.wait_for(_IS_RUNNING, runs["reminder"], "pause")
@@ -245,7 +306,7 @@ async def leave_work(version: Version, name: str, site: WebServer) -> OpenWork:
     await approve(version, await find_at_approval(version, runs["catalog"]))
     await find_at_approval(version, runs["catalog"], iteration=2)
     await version.post(f"/runs/{runs['sale']}/cancel")
-    return OpenWork(name, site, runs, refused_loan, scan, pause)
+    return OpenWork(name, site, runs, refused_loan, scan, pause, schedule["id"], triaged_site, triage)
 
 
 async def finish_work(version: Version, work: OpenWork) -> None:
@@ -268,6 +329,10 @@ async def finish_work(version: Version, work: OpenWork) -> None:
     await approve(version, await find_at_approval(version, runs["purchase"]))
     for iteration in (2, 3):
         await approve(version, await find_at_approval(version, runs["catalog"], iteration))
+    await version.pool.execute(_BILL_NOW)
+    await version.post(f"/schedules/{work.schedule}/run")
+    last_effects = {"bill default", "bill second", "summarize"}
+    await until(lambda: last_effects <= count_effects(version, work.name).keys(), LIMIT_S)
     await version.wait_for(_ALL_HAVE_ENDED)
 
 
@@ -281,6 +346,8 @@ async def check_work_was_done_once(version: Version, work: OpenWork) -> None:
 
     await version.wait_for_run(work.scan, "completed")
     assert await pool.fetchval(_FINDINGS, f"http://{work.site.host}:{work.site.port}/.env") == 1
+    await version.scan(work.triaged_site, "--complete")
+    assert await read_triage(version, work.triaged_site) == work.triage
 
     for run_id in (work.scan, *(run["id"] for run in runs)):
         await read_commands(version.folder, run_id)  # It fails if the workflow could not be replayed.
@@ -300,16 +367,22 @@ async def test_open_runs_finish_once_after_the_upgrade_and_after_a_rollback(tmp_
     old_python = str(tmp_path / "release/bin/python")
     (tmp_path / "shop.py").write_text(APPLICATION)
     settings = {"RUNLANE_WORK_APP_DIR": str(tmp_path), "RUNLANE_WORK_APPS": "shop"}
-    async with serve_http(leak_settings) as first, serve_http(leak_settings, host="127.0.0.2") as second:
+    async with (
+        serve_http(leak_settings) as first,
+        serve_http(leak_settings, host="127.0.0.2") as second,
+        serve_http(leak_settings, host="127.0.0.3") as third,
+        serve_http(leak_settings, host="127.0.0.4") as fourth,
+    ):
         async with run_up(folder, old_python, **settings) as old:
             assert await read_revision(old) == PREVIOUS_REVISION
-            work = await leave_work(old, "upgraded", first)
+            await old.command("admin", "workspace", "create", "second")
+            work = await leave_work(old, "upgraded", first, third)
 
         async with run_up(folder, sys.executable, **settings) as new:
             assert await read_revision(new) == head()
             await finish_work(new, work)
             await check_work_was_done_once(new, work)
-            work = await leave_work(new, "returned", second)
+            work = await leave_work(new, "returned", second, fourth)
 
         async with run_up(folder, old_python, **settings) as old:
             await finish_work(old, work)

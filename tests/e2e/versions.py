@@ -87,7 +87,7 @@ class Version(InstallationClient):
 async def run_up(folder: Path, python: str, **settings: str) -> AsyncIterator[Version]:
     run = partial(run_command, folder, env=task_environment(folder) | settings, python=python)
     try:
-        up = await run("up", "--detach", "--allow", "127.0.0.0/30")
+        up = await run("up", "--detach", "--allow", "127.0.0.0/29")
         assert up.code == 0, up.err
         profile = read_profile(folder / PROFILE_FILE)
         assert profile is not None
