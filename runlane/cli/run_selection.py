@@ -119,6 +119,10 @@ def apply_to_matches(
     with open_client() as client:
         if not yes:
             plan = client.post(f"{PATH}?plan=true", body)
+            if children := get_field(plan, "skipped_children", int):
+                note(
+                    f"{_count_runs(children)} will be skipped. Only a failed parent's rerun resumes a child."
+                )
             _confirm(verb, get_field(plan, "matched", int))
             body |= {"filter": filters | {"until": plan["until"]}, "max_runs": plan["matched"]}
         operation = _follow(client, client.post(PATH, body, idempotent=True), past)

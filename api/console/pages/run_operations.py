@@ -72,24 +72,28 @@ async def _confirm_matching(context: Context, what: RunAction) -> Form:
 
     statuses = what.select_statuses(filters)
     state = "open" if what is RunAction.CANCEL else " or ".join(statuses) or "ended"
-    form = confirm_matches(
-        context, RunFilters, plan.matched, wording.verb, f"{state} run", submit, is_exact=True
-    )
+    count = plan.matched - plan.skipped_children
+    form = confirm_matches(context, RunFilters, count, wording.verb, f"{state} run", submit, is_exact=True)
     shown = [Field("max_runs", kind="hidden", default=plan.matched)]
     if "until" not in given:
         shown.append(Field("until", kind="hidden", default=plan.until.isoformat()))
     return replace(
         form,
-        text=" ".join([form.text, wording.effect, *_explain_rerun(what, filters)]),
+        text=" ".join([form.text, wording.effect, *_explain_rerun(what, filters, plan.skipped_children)]),
         model=MatchingRuns,
         fields=[*shown, *form.fields],
-        button=f"{wording.verb} {plural(plan.matched, 'run')}",
+        button=f"{wording.verb} {plural(count, 'run')}",
     )
 
 
-def _explain_rerun(what: RunAction, filters: RunFilter) -> Iterator[str]:
+def _explain_rerun(what: RunAction, filters: RunFilter, skipped_children: int) -> Iterator[str]:
     if what is RunAction.RERUN_FAILED and (filters.workflow or filters.parent_id):
         yield "A child is rerun through its parent."
+    if skipped_children:
+        yield (
+            f"This leaves out {plural(skipped_children, 'child run')}, "
+            "which only the rerun of a failed parent could resume."
+        )
     if what is not RunAction.CANCEL:
         yield "A run whose pivot has an unknown outcome is skipped and listed."
 

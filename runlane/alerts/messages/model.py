@@ -95,6 +95,7 @@ TITLES: Final = {
 """Titles by event type or its longest prefix. `verb` is the last part of the type."""
 
 _RAISED_TITLE: Final = "{severity}, raised from {previous_severity}: {finding} on {endpoint}"
+_INCOMPLETE_SCAN_TITLE: Final = "Scan of {target} is incomplete"
 _STEP_JOB_TITLE: Final = "Job {verb}: step {step_id} of {run}"
 _FAILED_STEP_TITLE: Final = "Run failed: {run}, at {failed_steps}"
 
@@ -271,6 +272,8 @@ def _choose_title(event: EventSummary, fields: Mapping[str, object]) -> str:
         return _RAISED_TITLE
     if event.type.startswith("job.") and event.data.get("tool_id") in WORKFLOW_TOOLS:
         return _STEP_JOB_TITLE
+    if event.type == "target.scan.failed" and not event.data.get("has_run_failed"):
+        return _INCOMPLETE_SCAN_TITLE
     if event.type == "workflow.run.failed" and fields.get("failed_steps"):
         return _FAILED_STEP_TITLE
     prefix = max((key for key in TITLES if f"{event.type}.".startswith(f"{key}.")), key=len, default="")

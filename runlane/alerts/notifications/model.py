@@ -50,6 +50,12 @@ TOPIC_PREFIXES: Final[Mapping[Topic, tuple[str, ...]]] = {
 }
 """The starts of the event types that belong to only one topic. An event of a run has its run's topic."""
 
+TOPIC_SUBJECTS: Final[Mapping[Topic, tuple[str, ...]]] = {
+    "workflows": ("work_item/", "release/"),
+    "scans": ("source/", "worker/"),
+}
+"""The same for the starts of subjects, which decide for a type like `health.failed` that has both topics."""
+
 DIGEST_IDLE: Final = timedelta(minutes=1)
 """A digest closes when it has received no event for this long."""
 

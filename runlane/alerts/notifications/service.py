@@ -13,7 +13,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from pydantic import computed_field
-from sqlalchemy import and_, delete, or_, select, update
+from sqlalchemy import and_, cast, delete, func, or_, select, update
 
 from runlane.alerts.messages.model import DigestEntry, add_count, describe_unlisted
 from runlane.alerts.messages.scopes import limit_envelopes
@@ -26,6 +26,7 @@ from runlane.alerts.notifications.model import (
     MAX_DIGEST_IDS,
     PERSONAL_TYPES,
     TOPIC_PREFIXES,
+    TOPIC_SUBJECTS,
     Audience,
     Topic,
     count_within_row_limit,
@@ -60,6 +61,7 @@ from runlane.db.tables import job_histories, notifications
 from runlane.inventory.event_filters import SEARCH_CHUNK_SIZE, locate_events, select_events
 from runlane.inventory.merging.upserts import to_json
 from runlane.inventory.scopes import Scope, resolve_scope
+from runlane.registry.inspection.workspace_use import list_saved_subjects
 from runlane.workspaces.api_keys import MAX_RECIPIENTS
 from runlane_sdk.event_filter import EventFilter
 
@@ -197,7 +199,9 @@ async def list_inbox(
     if only_unread:
         statement = statement.where(_IS_UNREAD)
     if topic:
-        statement = statement.where(~_is_about("scans" if topic == "workflows" else "workflows"))
+        other: Topic = "scans" if topic == "workflows" else "workflows"
+        saved = await list_saved_subjects(conn, workspace_id, scans=other == "scans")
+        statement = statement.where(~_is_about(other, saved))
     async with whole_workspace(conn):  # The inbox was filled within the member's limit.
         if scope:
             found = await _find_matches(conn, workspace_id, statement, wanted, page)
@@ -205,14 +209,20 @@ async def list_inbox(
         return await fetch_page(conn, statement, ORDERS, page, Notification)
 
 
-def _is_about(topic: Topic) -> Condition:
-    """Build the condition for one topic. Notifications about the installation itself have neither."""
-    run = job_histories.c
+def _is_about(topic: Topic, saved: Sequence[str]) -> Condition:
+    """Build the condition for one topic. Notifications about the installation itself have neither.
+
+    Args:
+        saved: The subjects of the topic's definitions and schedules.
+    """
+    run, subject = job_histories.c, notifications.c.subject
     is_workflow = run.kind == names.TASKS_KIND
-    runs = select(run.id).filter_by(id=notifications.c.run_id)
+    named_run = cast(func.substring(subject, f"^{names.RUN_PREFIX}([0-9a-f-]{{36}})"), run.id.type)
+    runs = select(run.id).filter_by(id=func.coalesce(notifications.c.run_id, named_run))
     runs = runs.where(is_workflow if topic == "workflows" else ~is_workflow).suffix_with(AS_LOOKUP)
     types = (notifications.c.type.startswith(prefix, autoescape=True) for prefix in TOPIC_PREFIXES[topic])
-    return or_(*types, runs.exists())
+    subjects = (subject.startswith(prefix, autoescape=True) for prefix in TOPIC_SUBJECTS[topic])
+    return or_(*types, *subjects, query.any_of(subject, saved), runs.exists())
 
 
 async def _find_matches(

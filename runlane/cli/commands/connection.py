@@ -99,7 +99,8 @@ def status(scope: Json, as_json: JsonFlag = False) -> None:
         ),
     ]
     if has_scans:
-        fields.append(("LAST SCAN", found["scanned_at"] or "never"))
+        if found["targets"]:  # The time is kept with the targets, so it is unknown without them.
+            fields.append(("LAST SCAN", found["scanned_at"] or "never"))
         fields.append(("OPEN FINDINGS", ", ".join(reversed(counts)) or "none known"))
     print_resource(found, fields, as_json=as_json)
     if not (as_json or has_scans or workflows or found["runs_open"] or any(runs.values())):

@@ -93,6 +93,9 @@ class RunOperationPlan:
     """What a bulk action on runs would apply to."""
 
     matched: int = described("The number of runs. Pass it as `max_runs`.")
+    skipped_children: int = described(
+        "How many of those will be skipped, because they are children that only a parent's rerun can resume."
+    )
     until: datetime = described("Add this to the filter to spare the runs that are created from now on.")
 
 
@@ -121,7 +124,14 @@ async def plan(
     """Count the runs to which `begin` would apply an action."""
     until = filters.until or await query.fetch_value(conn, select(query.clock_timestamp()))
     matches = await _select_matches(conn, workspace_id, action, replace(filters, until=until))
-    return RunOperationPlan(await query.count(conn, matches.subquery()), until)
+    matched = await query.count(conn, matches.subquery())
+    if action is RunAction.CANCEL or not filters.lists_children:
+        return RunOperationPlan(matched, 0, until)
+    run = job_histories.alias("child").c
+    children = select(run.id).where(run.id.in_(select(matches.subquery().c.id)), run.parent_id.is_not(None))
+    if action is RunAction.RERUN_FAILED:  # A child runs its own undos.
+        children = children.where(run.owed_undos.contained_by(run.held_undos))
+    return RunOperationPlan(matched, await query.count(conn, children.subquery()), until)
 
 
 async def begin(

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
-from runlane.core.names import TASKS_KIND
+from runlane.core.names import TASKS_KIND, definition_subject, schedule_subject
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
@@ -36,6 +36,7 @@ class WorkspaceUse:
 _SAVED_STEPS: Final = """
     SELECT FROM workflow_definitions d, jsonb_each(d.body -> 'jobs') step
     WHERE d.workspace_id = $1 AND d.deleted_at IS NULL"""
+_IS_SCAN_STEP: Final = f"step.value ->> 'run' IN (SELECT id FROM tools WHERE toolset <> '{WORKFLOW_TOOLSET}')"
 
 # Indexes: job_histories_scans, job_histories_list, job_histories_open_by_workspace.
 _USE: Final = f"""
@@ -43,8 +44,7 @@ SELECT EXISTS (SELECT FROM targets WHERE workspace_id = $1 AND deleted_at IS NUL
   OR (SELECT id FROM job_histories
       WHERE workspace_id = $1 AND jobs_pruned_at IS NULL AND kind <> '{TASKS_KIND}'
       ORDER BY id DESC LIMIT 1) IS NOT NULL
-  OR EXISTS ({_SAVED_STEPS}
-    AND step.value ->> 'run' IN (SELECT id FROM tools WHERE toolset <> '{WORKFLOW_TOOLSET}')) AS has_scans,
+  OR EXISTS ({_SAVED_STEPS} AND {_IS_SCAN_STEP}) AS has_scans,
   EXISTS ({_SAVED_STEPS}
     AND (step.value ->> 'run' ^@ '{TASK_PREFIX}' OR step.value ->> 'run' = ANY ($2))) AS has_saved_workflows,
   EXISTS (
@@ -56,6 +56,24 @@ SELECT EXISTS (SELECT FROM targets WHERE workspace_id = $1 AND deleted_at IS NUL
       SELECT kind FROM job_histories WHERE workspace_id = $1 AND closed_at IS NULL {AS_LOOKUP}) open
     WHERE kind = '{TASKS_KIND}') AS has_workflow_runs
 """
+
+# A schedule has its definition, or names a saved one. Any other name is that of a built-in scan.
+_SAVED_SUBJECTS: Final = f"""
+SELECT subject FROM (
+  SELECT '{definition_subject("")}' || id AS subject, body -> 'jobs' AS steps
+  FROM workflow_definitions WHERE workspace_id = $1
+  UNION ALL
+  SELECT '{schedule_subject("")}' || s.id, coalesce(s.run #> '{{definition,jobs}}', d.body -> 'jobs')
+  FROM schedules s LEFT JOIN workflow_definitions d
+    ON d.workspace_id = $1 AND d.name = s.run ->> 'definition' AND d.deleted_at IS NULL
+  WHERE s.workspace_id = $1 AND s.deleted_at IS NULL) saved
+WHERE $2 = (steps IS NULL OR EXISTS (SELECT FROM jsonb_each(steps) step WHERE {_IS_SCAN_STEP}))
+"""
+
+
+async def list_saved_subjects(conn: Connection, workspace_id: UUID, *, scans: bool) -> list[str]:
+    """Return the event subjects of the definitions and schedules that scan, or else of those that do not."""
+    return [row["subject"] for row in await conn.fetch(_SAVED_SUBJECTS, workspace_id, scans)]
 
 
 async def load_use(conn: Connection, workspace_id: UUID) -> WorkspaceUse:

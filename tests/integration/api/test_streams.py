@@ -261,7 +261,7 @@ async def test_notifications_reach_their_recipient_and_nobody_else(
     assert not set(ann.ids()) & set(ben.ids())
     assert ann.ids()[-1] == ann.ids()[-2]  # the digest has grown
     assert ann.seen[-1][1]["events"] == 11
-    assert ann.seen[-1][1]["text"] == "Scan of one or more targets failed (and 10 more)"
+    assert ann.seen[-1][1]["text"] == "Scan of one or more targets is incomplete (and 10 more)"
     assert (len(other.ids()), len(events.ids())) == (1, 1)
 
 

@@ -36,3 +36,12 @@ async def fail_shipment(flow: Flow, error: str) -> str:
         await flow.queue.fail(item.ref, error=error, had_no_effect=True)
     await flow.advance()
     return flow.id
+
+
+async def fail_tolerated_parcel(flow: Flow, error: str) -> None:
+    """Fail a child of the saved workflow `parcel`, whose parent completes nevertheless."""
+    await flow.start(gift={"run": "child", "config": {"workflow": "parcel"}, "tolerance": "100%"})
+    (item,) = await flow.claim()
+    await flow.queue.fail(item.ref, error=error, had_no_effect=True)
+    await flow.advance()
+    assert (await flow.runs.get(flow.id))["status"] == "completed"

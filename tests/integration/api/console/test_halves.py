@@ -1,14 +1,20 @@
 """What the console shows to a workspace that runs workflows, scans, both or neither."""
 
+import re
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 from unittest.mock import Mock
+from uuid import uuid4
 
 import pytest
 from playwright.async_api import Locator, expect
 
 from api.console.halves import Half, list_halves
 from api.console.routing import Context
+from runlane.alerts.notifications.service import create_notifications
+from runlane.bridge.events import EVENT_CATALOG, BusEvent, envelope
+from runlane.bridge.events.payloads.administration import HealthFailed
 from runlane.registry.inspection.workspace_use import WorkspaceUse
 from runlane.workspaces.api_keys import Permission
 from tests.support.api_harness import ApiHarness, Caller, served
@@ -16,7 +22,13 @@ from tests.support.cli import Terminal
 from tests.support.console import browser
 from tests.support.console.client import ConsoleClient, create_link, links_of, select, signed_in, text_of
 from tests.support.console.seed import run_lanes
-from tests.support.registry.failed_orders import DECLINED, OUTAGE, fail_order, fail_shipment
+from tests.support.registry.failed_orders import (
+    DECLINED,
+    OUTAGE,
+    fail_order,
+    fail_shipment,
+    fail_tolerated_parcel,
+)
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.shops import CART
 from tests.support.registry.task_steps import echo
@@ -117,6 +129,50 @@ async def test_notifications_can_be_read_by_topic(
         terminal = Terminal(url, flow.runs.caller.key, tmp_path, api.settings)
         listed = (await terminal.run("notification", "list", "--topic", "workflows")).out
     assert ("checkout" in listed, "shop.acme.test" in listed) == (True, False)
+
+
+async def test_problem_is_listed_under_the_topic_of_its_subject(
+    flow: Flow, console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    run_id = await fail_order(flow, OUTAGE)
+    pool, workspace_id = flow.runs.api.pool, flow.runs.caller.workspace_id
+    nightly = {"name": "Nightly", "definition": "checkout", "cron": "0 3 * * *"}
+    find_definition = "SELECT 'definition/' || id FROM workflow_definitions WHERE name = $1"
+    subjects = {
+        "of-task": f"work_item/{uuid4()}",
+        "of-order": f"run/{run_id}",
+        "of-checkout": await pool.fetchval(find_definition, "checkout"),
+        "of-nightly": f"schedule/{(await flow.runs.post('schedules', **nightly))['id']}",
+        "of-source": f"source/{uuid4()}",
+        "of-scan": f"run/{ids['run_id']}",
+        "of-weekly": await pool.fetchval(find_definition, "weekly"),
+        "of-rescan": f"schedule/{ids['schedule_id']}",
+        "of-key": f"api_key/{uuid4()}",
+    }
+    async with pool.acquire() as conn, conn.transaction():
+        for problem, subject in subjects.items():
+            payload = HealthFailed(check="workspaces", problem=problem)
+            event = envelope(EVENT_CATALOG.health.failed, payload, workspace_id=workspace_id, subject=subject)
+            await create_notifications(conn, [BusEvent(event, 0, datetime.now(UTC))])
+
+    every, workflows, scans = [
+        set(re.findall(r"\bof-\w+", text_of(await console.open(path), "tbody")))
+        for path in links_of(await console.open("/notifications"), ".tabs a")
+    ]
+
+    assert every == set(subjects)
+    assert workflows == {"of-task", "of-order", "of-checkout", "of-nightly", "of-key"}
+    assert scans == {"of-source", "of-scan", "of-weekly", "of-rescan", "of-key"}
+
+
+async def test_rerun_of_a_cause_does_not_count_a_tolerated_child(flow: Flow, console: ConsoleClient) -> None:
+    await fail_shipment(flow, OUTAGE)
+    await fail_tolerated_parcel(flow, OUTAGE)
+
+    form = await console.open("/runs/rerun-cause?workflow=parcel&error_type=ConnectionError")
+
+    assert text_of(form, "#action button") == "Rerun 1 run"
+    assert "This leaves out 1 child run" in text_of(form)
 
 
 async def test_status_shows_scanning_only_with_a_target(

@@ -11,7 +11,13 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.failure_causes import read_error_type
 from runlane_sdk._engine.run_state import StopRequest
-from tests.support.registry.failed_orders import DECLINED, OUTAGE, fail_order, fail_shipment
+from tests.support.registry.failed_orders import (
+    DECLINED,
+    OUTAGE,
+    fail_order,
+    fail_shipment,
+    fail_tolerated_parcel,
+)
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.task_steps import echo
 from tests.support.registry.triggers import save
@@ -207,6 +213,21 @@ async def test_bulk_rerun_of_children_reruns_their_parent_once(flow: Flow) -> No
     await fail_shipment(flow, DECLINED)
 
     assert await _rerun(flow, workflow="parcel", error_type="ConnectionError") == ([parent], [])
+
+
+@pytest.mark.parametrize(("action", "expected"), [("rerun_failed", (2, 1)), ("rerun", (3, 3))])
+async def test_plan_counts_the_children_that_a_bulk_rerun_will_skip(
+    flow: Flow, action: str, expected: tuple[int, int]
+) -> None:
+    await fail_shipment(flow, OUTAGE)
+    await fail_tolerated_parcel(flow, OUTAGE)
+    body = {"action": action, "filter": {"workflow": "parcel", "error_type": "ConnectionError"}}
+
+    plan = await flow.runs.post("run-operations?plan=true", **body)
+    operation = await flow.runs.post("run-operations", **body)
+
+    assert (plan["matched"], plan["skipped_children"]) == expected
+    assert (operation["matched"], operation["skipped"]) == expected
 
 
 @pytest.mark.parametrize("is_child", [False, True])
