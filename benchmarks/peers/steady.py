@@ -120,7 +120,7 @@ def headline(runs_document: Document, document: Document | None) -> str:
     rows = []
     for name in document["steady"]["loads"]:
         cells = {LABELS[system]: f"{_get_cpu_ms(document, name, system):.0f} ms" for system in _COMPARED}
-        rows.append((LOADS[name].label, cells))
+        rows.append((f"{LOADS[name].label} (CPU)", cells))
     note = (
         " The last rows are the CPU per [run that waits](benchmarks/README.md#runs-that-wait), without the "
         "processes' idle cost, "
