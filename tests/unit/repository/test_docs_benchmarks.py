@@ -93,7 +93,9 @@ def test_cpu_of_waiting_runs_leaves_out_the_idle_cost() -> None:
     document = record(Comparison(runs=quick, steady=SteadyResults(idle, {"signal": load})))
 
     assert "| A signal and a timer | 200 ms | 50 ms | 4.0 × |" in steady.section(document)
-    assert "| A signal and a timer | 200 ms | 50 ms | Not measured |" in steady.headline(document, document)
+    assert "| A signal and a timer (CPU) | 200 ms | 50 ms | Not measured |" in steady.headline(
+        document, document
+    )
 
 
 def test_tables_of_waiting_tasks_mark_missed_targets() -> None:
