@@ -79,13 +79,14 @@ _PROBLEM: Final = {
 }
 
 
-def binary_response(*media_types: str) -> Responses:
+def binary_response(*media_types: str, is_object: bool = True) -> Responses:
     """Build the OpenAPI response declaration of a route that returns a file of one of these media types.
 
     `application/octet-stream` is always listed too, because client generators skip types that they do not
-    know.
+    know. A JSON file holds an object, or any value if `is_object` is false.
     """
-    binary, document = {"type": "string", "format": "binary"}, {"type": "object"}
+    binary = {"type": "string", "format": "binary"}
+    document = {"type": "object"} if is_object else {}
     content = {
         media_type: {"schema": document if media_type.endswith(("/json", "+json")) else binary}
         for media_type in (*media_types, "application/octet-stream")

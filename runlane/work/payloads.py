@@ -29,7 +29,7 @@ class PublicationStub(Payload):
 
 
 class Publication(Payload):
-    """The payload of a work item that processes a file or URL that is already in the advisory store."""
+    """The payload of a work item that handles one stored source of advisories, which is a file or a URL."""
 
     publication_id: Ref
     doc_id: Ref | None = None

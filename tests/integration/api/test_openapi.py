@@ -50,6 +50,12 @@ def test_document_has_readable_names(api: ApiHarness) -> None:
     assert tags == {tag["name"] for tag in document["tags"]}
 
 
+def test_large_value_need_not_be_an_object(api: ApiHarness) -> None:
+    operation = api.app.openapi()["paths"]["/v1/runs/{run_id}/values/{digest}"]["get"]
+
+    assert operation["responses"]["200"]["content"]["application/json"]["schema"] == {}
+
+
 def test_public_operations_share_their_error_responses(api: ApiHarness) -> None:
     for _, path, operation in operations(api):
         errors = {status: entry for status, entry in operation["responses"].items() if status >= "400"}

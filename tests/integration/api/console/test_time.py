@@ -192,8 +192,9 @@ async def test_member_finds_when_failures_began_their_release_and_a_runs_time(
 
         # A time is entered in the reader's zone.
         await page.goto(f"{url}/console/runs")
-        await page.locator("summary", has_text="Since").click()
-        await page.get_by_label("Since").last.fill(f"{datetime.now(UTC) + timedelta(hours=8):%Y-%m-%dT%H:%M}")
+        await page.locator("summary").get_by_text("Since", exact=True).click()
+        since = page.get_by_label("Since", exact=True).last
+        await since.fill(f"{datetime.now(UTC) + timedelta(hours=8):%Y-%m-%dT%H:%M}")
         await expect(page.locator("tbody tr")).to_have_count(1)
 
         # Where did this run spend its time?
