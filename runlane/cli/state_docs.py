@@ -29,8 +29,17 @@ def render_states() -> str:
     parts = [
         "<!-- Generated from the state machines by `runlane admin docs`. Do not edit. -->",
         "# States",
-        "Every state change is a conditional update guarded by these tables. Terminal states are final:\na "
-        "rerun creates a new row.",
+        "This page lists the states of Runlane's main records, and the actions that change those states. "
+        "A *run* is one execution of a workflow or scan, and consists of *steps*. A *job* is one "
+        "execution of a step, for example for one host. A *work item* is one enqueued call of a task, or "
+        "a piece of Runlane's own background work. A *finding* is a weakness of a host or service.",
+        "Runlane applies an action only if the record is still in a state that the table lists under "
+        "*From* for that action. A record never leaves a terminal state. For example, rerunning a failed "
+        "run creates a new run, and the old run stays `failed`.",
+        "Three actions have names that need explaining. *Release* puts an interrupted job or work item "
+        "back in the queue without using up a retry. *Refuse* skips a job that has already started, "
+        "because its host may not be scanned or its task raised `Skip`. *Decline* skips a step that has "
+        "already started, for example because all of its tasks raised `Skip`.",
         _render_machine(JOBS),
         _render_machine(STEPS),
         _render_machine(RUNS),
@@ -68,8 +77,18 @@ def _render_outcomes() -> str:
     head = [
         "## Attempt outcomes",
         "",
-        f"A job is allowed {MAX_FAILURES} charged attempts and {MAX_FREE_ATTEMPTS} uncharged ones.",
-        f"It fails as quarantined after being lost by {MAX_LOSSES} worker incarnations outside an outage.",
+        "An *attempt* is one try at running a job. An attempt is *charged* if it uses up one of the job's",
+        f"retries, as when the tool fails or times out. A job fails after {MAX_FAILURES} charged attempts,",
+        "or sooner if its step is optional. An interrupted attempt (`lost`, `released` or `rejected`) is not",
+        f"charged, but a job also fails after {MAX_FREE_ATTEMPTS} interrupted attempts.",
+        "",
+        f"If {MAX_LOSSES} worker processes die while running the same job, Runlane assumes that the job",
+        "crashes its workers, and fails the job with the reason `quarantined`. A worker's death does not",
+        "count if PostgreSQL or Temporal was down at the time, or if many workers were lost at once.",
+        "",
+        "For each outcome, *First attempt* shows the action that Runlane applies to the job if this was the",
+        "job's first attempt. *At the limit* shows the action if this was the last attempt allowed, followed",
+        "by the reason that Runlane records. For example, `budget` means that all retries are used up.",
         "",
         "| Outcome | Charged | First attempt | At the limit |",
         "|-|-|-|-|",

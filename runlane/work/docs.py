@@ -16,8 +16,15 @@ def render_kinds() -> str:
     parts = [
         "<!-- Generated from runlane/work/kinds.py and payloads.py by `runlane admin docs`. Do not edit. -->",
         "# Work kinds",
-        "These kinds are built in. An application can add kinds or replace their handlers, as\n"
-        "[Write a task](../guides/tasks.md) describes. Within a queue, higher priorities go first.",
+        "A *work item* is one piece of background work in Runlane's queue. The item's *kind* decides "
+        "which function, called the *handler*, runs the item, and the item's *payload* holds the "
+        "arguments. This page lists the built-in kinds. An application can add kinds of its own or "
+        "replace the handler of a built-in kind, as [Write a task](../guides/tasks.md) describes.",
+        "Most built-in kinds maintain the *advisory store*, which holds documents about known "
+        "vulnerabilities and the facts that Runlane extracts from those documents.",
+        "Within a queue, items with a higher priority number run first. The *lease* is how long a worker "
+        "owns an item unless the worker renews the lease. A value marked *by default* comes from the "
+        "[settings](settings.md), where you can change it.",
         "\n".join(["| kind | queue | priority | lease | attempt timeout | attempts |", "|-|-|-|-|-|-|"])
         + "".join(f"\n{_render_row(kind, defaults)}" for kind in BUILT_IN_KINDS),
         "## Payloads",

@@ -55,13 +55,16 @@ class Document(Payload):
 
 
 class Revision(Payload):
-    """The payload of a work item that chooses the nodes of a document for extraction."""
+    """The payload of a work item that chooses the sections of a document to extract statements from."""
 
     doc_revision_id: Ref
 
 
 class PlannedNode(Payload):
-    """The payload of a work item that extracts claims from one node of a document."""
+    """The payload of a work item that extracts statements from one section of a document.
+
+    A statement is, for example, "this CVE's severity is high". `doc_node_id` identifies the section.
+    """
 
     plan_id: Ref
     doc_node_id: Ref
@@ -118,7 +121,11 @@ class StaleSlots(Payload):
 
 
 class WholeWorkspace(Payload):
-    """The payload of a work item that processes a workspace's whole advisory store."""
+    """The payload of a work item that flags the facts that no advisory has confirmed for a long time.
+
+    Each work item checks one page of a workspace's facts, and enqueues another item for the next page.
+    `after` identifies the last fact of the previous page. Omit `after` to start from the beginning.
+    """
 
     after: Ref | None = None
     """The last slot of the previous page. Omit it to start from the beginning."""
@@ -141,18 +148,27 @@ class WikiGrant(Payload):
 
 
 class FeedSync(Payload):
-    """The payload of a work item that loads a public feed. Only `runlane advisory sync` can start one."""
+    """The payload of a work item that loads a public feed of advisories, such as NVD.
+
+    Only the command `runlane advisory sync` can enqueue this kind of work item.
+    """
 
     feed: Ref
 
 
 class SourceSync(Payload):
-    """The payload of a work item that syncs a source of hosts. `runlane target source set` starts one."""
+    """The payload of a work item that reads your hosts from a source, such as a DNS provider.
+
+    `source` is the source's name. The command `runlane target source set` enqueues such a work item.
+    """
 
     source: Ref
 
 
 class TicketSync(Payload):
-    """The payload of a work item that reads an issue tracker's changes and retests what was closed there."""
+    """The payload of a work item that reads the ticket changes from an issue tracker.
+
+    If a finding's ticket was closed in the tracker, Runlane retests the finding to verify the fix.
+    """
 
     integration_id: Ref

@@ -16,8 +16,22 @@ _HEAD: Final = """# Events
 Generated from `runlane/bridge/events/catalog.py` by `runlane admin docs`. Do not edit.
 
 Every event is a CloudEvents 1.0 entry of the stream `oasm:events`, with source `oasm://core-api` and schema
-version {version}. Events with severity `none` never create notifications. Integrations receive outbound
-events by default, and those marked "on request" if their event filter selects them.
+version {version}. Events call a host an *asset*, and a finding a *vulnerability*. The
+[glossary](../concepts/glossary.md) defines Runlane's other terms.
+
+The table has these columns:
+
+- **persist** says whether the event is stored in the audit log.
+- **severity** is the severity of the event's notifications. An event with severity `none` never creates a
+  notification.
+- **outbound** says whether Runlane sends the event to *integrations*, which are external destinations such as
+  webhooks and chats. With "yes", an integration receives the event by default. With "on request", an
+  integration receives the event only if the integration's [event filter](../guides/events/filters.md) asks
+  for that event type. With "no", the event is never sent to an integration.
+- **lanes** lists the consumers inside Runlane that handle the event. For example, the lane `audit` writes the
+  audit log, and the lane `projection` updates the statistics.
+- **payload** names the structure of the event's data, which is described under [Payloads](#payloads).
+- **producer** is the Python module that publishes the event.
 """
 
 

@@ -48,7 +48,11 @@ class WorkspaceUpdated(Payload):
 
 
 class MemberPayload(Payload):
-    """A workspace member or invited user, with their `group` and limit to `projects` after the event."""
+    """A user was invited to a workspace, or the user's invitation or membership changed.
+
+    The fields describe the member after the change. `group` is the member's permission group. `projects`
+    lists the projects that the member is limited to, and is null if the member has no such limit.
+    """
 
     member_id: UUID
     name: Text
@@ -58,7 +62,7 @@ class MemberPayload(Payload):
 
 
 class PermissionGroupPayload(Payload):
-    """A named set of permissions."""
+    """A permission group (a named set of permissions) was created, updated or deleted."""
 
     group_id: UUID
     name: Text
@@ -79,7 +83,11 @@ class TargetDeleted(Payload):
 
 
 class AssetGroupPayload(RequestPayload):
-    """A request created, updated or deleted a project. `changes` holds the request, with its rules."""
+    """A project was created, updated or deleted through the API. These events call it an asset group.
+
+    `resource_id` is the project's id. `changes` holds the API request, including any rules in the request
+    that select the project's hosts.
+    """
 
 
 class NetworkPayload(ActionPayload):
@@ -91,9 +99,9 @@ class WorkflowPayload(ActionPayload):
 
 
 class ToolPayload(ActionPayload):
-    """A connector was added, enabled or disabled.
+    """A connector, which is a scan tool of your own, was added, enabled or disabled.
 
-    `value` holds its slug, version and image digest.
+    `value` holds the connector's slug (short name), version and image digest.
     """
 
 
@@ -169,9 +177,13 @@ class OperatorActed(Payload):
 
 
 class HealthFailed(Payload):
-    """A health check fails, or the workspace has the `problem` that work does not get done.
+    """A health check of the installation failed, or some of a workspace's work is not getting done.
 
-    Only notifications have the `description`.
+    If the installation is at fault, `check` names the failed check and `problem` is null. If the problem is
+    in one workspace, `check` is `workspaces` and `problem` summarizes what is wrong.
+
+    `description` has the details. Because the details can name servers or quote a task's error, they appear
+    only in Runlane's own notifications. In the published event, `description` is null.
     """
 
     check: Text

@@ -6,7 +6,7 @@ from runlane.bridge.events.payloads.base import Count, Payload, Text
 
 
 class ProjectPayload(Payload):
-    """The project that an event refers to."""
+    """A project, which groups the hosts of one team, was created, updated or deleted."""
 
     project_id: UUID
     name: Text
@@ -38,9 +38,14 @@ class ProjectRun(ProjectPayload):
 
 
 class ProjectSummary(ProjectPayload):
-    """A project's weekly summary. The last three counts are of the last seven days, as under Progress.
+    """The weekly summary of a project's findings. `member_id` is the project's owner, who is notified.
 
-    `member_id` is the project's owner.
+    `open_findings` counts the findings that are open now. `urgent_findings` counts the open findings of high
+    or critical severity, `overdue_findings` those past their due date, and `undated_findings` those without a
+    due date.
+
+    `new_findings`, `fixed_findings` and `no_longer_seen_findings` cover the last seven days. A finding counts
+    as fixed if a scan verified the fix, and as no longer seen if it disappeared without such proof.
     """
 
     member_id: UUID | None
@@ -61,10 +66,18 @@ class StatisticSnapshotCreated(Payload):
 
 
 class RunPayload(Payload):
-    """A run changed state.
+    """A run started, ended or needs a person's attention.
 
-    `kind` says how the run was started, and `reason` explains a failure or cancellation, or why the run
-    waits for a person: its next iteration is held, or one of its tasks has succeeded late.
+    `kind` is `workflow` for a run that has a scan step, `tasks` for a run without a scan step, and `import`
+    for the import of a file. When a run fails or is cancelled, `reason` says why, if a reason was recorded.
+
+    The event `workflow.run.held` asks a person to step in, and `reason` describes the problem. There are
+    three cases. First, a workflow that repeats cannot start its next run, or was paused because it may be in
+    an endless loop. Second, a task succeeded after Runlane had given up on it, so someone must deal with the
+    task's side effect. Third, a workflow ended without reading all the signals that were sent to it.
+
+    The event `scan.unanswered` means that hosts of a target stopped answering together, which may be a fault
+    of the scanner's network. `reason` names the targets and addresses.
     """
 
     run_id: UUID
@@ -74,7 +87,10 @@ class RunPayload(Payload):
 
 
 class StepPayload(Payload):
-    """A step of a run completed, failed, was cancelled, or was skipped for lack of a step it needs."""
+    """A step of a run completed, failed, was cancelled or was skipped.
+
+    A step is skipped if, for example, a step that it depends on has failed.
+    """
 
     run_id: UUID
     step_id: Text
@@ -92,11 +108,17 @@ class ApprovalRequested(Payload):
 
 
 class TriggerStopped(Payload):
-    """Events matched the trigger of a definition or a task, but nothing was started.
+    """Events matched a trigger, but Runlane did not start the trigger's workflow or task.
 
-    `name` is that of the definition, or of the task if `definition_id` is null. `reason` is an error code,
-    `hop_limit` if too many triggers have followed each other in a chain, or `unsubscribed` if the trigger was
-    removed while the events waited. `cause` is the type of one of them, and `run_id` the run that emitted it.
+    For a workflow's trigger, `definition_id` and `name` identify the workflow's definition. For a task's
+    trigger, `definition_id` is null and `name` is the task's name.
+
+    `reason` is `hop_limit` if too many runs or tasks in a row have triggered each other, or `unsubscribed` if
+    the trigger was removed while the events were queued. Any other value is the code of the error that
+    prevented the start.
+
+    `events` is the number of events that started nothing. `cause` is the type of one of these events, and
+    `run_id` is the run that emitted that event, if known.
     """
 
     definition_id: UUID | None

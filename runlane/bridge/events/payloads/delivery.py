@@ -13,7 +13,10 @@ class NotificationPayload(Payload):
 
 
 class IntegrationPayload(Payload):
-    """The integration that an event refers to. `kind` is, for example, `webhook` or `slack`."""
+    """An integration was connected or disconnected, or works again after failures.
+
+    `kind` is the type of integration, such as `webhook` or `slack`.
+    """
 
     integration_id: UUID
     kind: Text
@@ -29,7 +32,9 @@ class IntegrationSettingsUpdated(IntegrationPayload):
 class IntegrationDelivered(IntegrationPayload):
     """An event was delivered to an integration. `cause` is the type of the delivered event.
 
-    For the sync of a source, the IDs are those of the source and the work item, and `cause` is `sync_source`.
+    Runlane also uses this payload when it syncs a source, which is a system that lists your hosts, such as a
+    DNS provider. Then `integration_id` is the source's id, `delivery_id` is the id of the work item that ran
+    the sync, and `cause` is `sync_source`.
     """
 
     delivery_id: UUID
@@ -43,10 +48,14 @@ class IntegrationFailed(IntegrationPayload):
 
 
 class IntegrationDeliveryFailed(IntegrationFailed):
-    """Delivery of an event failed permanently. `cause` is that event's type.
+    """Delivery of an event to an integration failed permanently. `cause` is that event's type.
 
-    For the sync of a source, the IDs are those of the source and the work item, and `cause` is `sync_source`.
-    If a tracker's changes cannot be read, `delivery_id` is the work item and `cause` is `sync_tickets`.
+    Runlane also uses this payload when it fails to sync a source, which is a system that lists your hosts,
+    such as a DNS provider. Then `integration_id` is the source's id, `delivery_id` is the id of the work item
+    that ran the sync, and `cause` is `sync_source`.
+
+    If Runlane cannot read the ticket changes from an issue tracker, `cause` is `sync_tickets`, and
+    `delivery_id` is the id of the work item that tried to read the changes.
     """
 
     delivery_id: UUID
@@ -54,14 +63,20 @@ class IntegrationDeliveryFailed(IntegrationFailed):
 
 
 class IntegrationTicket(IntegrationPayload):
-    """A ticket in an external tracker. `reference` is its identifier there."""
+    """Runlane created, updated or closed a ticket in an external issue tracker.
+
+    `reference` is the ticket's identifier in that tracker.
+    """
 
     reference: Text
     vulnerability_id: UUID | None
 
 
 class DeadLetterCreated(Payload):
-    """A lane failed repeatedly to handle an event, and set it aside as a dead letter."""
+    """A lane (a consumer of the event stream) failed repeatedly to handle an event, and set it aside.
+
+    The stored event is called a dead letter. `event_id`, `event_type` and `sequence` identify the event.
+    """
 
     letter_id: UUID
     lane: str
@@ -73,9 +88,9 @@ class DeadLetterCreated(Payload):
 
 
 class DeadLetterRedriven(Payload):
-    """A lane redrove a dead letter.
+    """On request, a lane tried again to handle a dead letter, which is an event that it had set aside.
 
-    `has_succeeded` says whether the retry succeeded.
+    `has_succeeded` says whether this retry succeeded. If the retry failed, the dead letter stays open.
     """
 
     letter_id: UUID

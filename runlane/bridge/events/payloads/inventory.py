@@ -11,7 +11,11 @@ Port = Annotated[int, Field(ge=1, le=65535)]
 
 
 class TargetScanPayload(Payload):
-    """A run started or finished scanning one target."""
+    """A run started or finished scanning one target.
+
+    In `target.scan.failed`, `reason` says how many of the target's jobs failed or were skipped. Otherwise,
+    `reason` is null. `has_run_failed` is true if the run as a whole ended as failed.
+    """
 
     target_id: UUID
     run_id: UUID
@@ -20,7 +24,7 @@ class TargetScanPayload(Payload):
 
 
 class AssetPayload(Payload):
-    """The asset that an event refers to."""
+    """An asset (a host) has disappeared. `value` is the host's name or address."""
 
     asset_id: UUID
     target_id: UUID
@@ -102,10 +106,14 @@ class VulnerabilityPayload(Payload):
 
 
 class VulnerabilityChanged(VulnerabilityPayload):
-    """A finding has ended or reopened.
+    """A finding was resolved (its fix was verified), closed without such proof, or reopened.
 
-    `cause` is `scan`, `person`, `ticket`, `advisory`, `move` or `time`. A finding that was closed by an
-    advisory or as the duplicate of a `move` counts as dismissed, and any other closed one as no longer seen.
+    `cause` says what led to the change: a `scan`, a `person`, a `ticket` that was closed in an issue tracker,
+    a comparison of the service's version with an `advisory`, a `move` (another finding now covers the same
+    weakness), or `time` (the acceptance of the risk expired).
+
+    Runlane counts a closed finding as dismissed if `cause` is `advisory` or `move`, and as no longer seen for
+    any other cause.
     """
 
     run_id: UUID | None = None
@@ -114,7 +122,7 @@ class VulnerabilityChanged(VulnerabilityPayload):
 
 
 class VulnerabilityCleared(VulnerabilityPayload):
-    """A shared finding has ended on this host, and stays open on others."""
+    """A finding that affects several hosts has ended on `host`, but stays open on other hosts."""
 
     reason: Text | None
 
@@ -128,9 +136,13 @@ class VulnerabilityStatusUpdated(VulnerabilityPayload):
 
 
 class VulnerabilityUpdated(VulnerabilityPayload):
-    """An operator commented on a finding, or changed its assignee, due date, severity or expiry.
+    """Someone commented on a finding, or changed details such as its assignee, due date or severity.
 
-    `member_id` is the assignee, unless they learn of this change from an assignment or mention.
+    `changes` describes each change in a sentence, such as "Due date removed."
+
+    `member_id` is the member to notify, normally the finding's assignee. It is null if the finding has no
+    assignee. It is also null if this update sets a new assignee or the comment mentions the assignee, because
+    `vulnerability.assigned` or `vulnerability.mentioned` already notifies that member.
     """
 
     changes: tuple[Text, ...]
@@ -141,7 +153,8 @@ class VulnerabilityUpdated(VulnerabilityPayload):
 class VulnerabilityAssignment(VulnerabilityPayload):
     """A finding was assigned, is due soon or is overdue.
 
-    `member_id` is the member to notify: the assignee or, without one, the owner of the finding's project.
+    `member_id` is the member to notify, normally the finding's assignee. If a finding that is due soon or
+    overdue has no assignee, `member_id` is the owner of the finding's project, or null if there is no owner.
     """
 
     member_id: UUID | None
@@ -151,7 +164,10 @@ class VulnerabilityAssignment(VulnerabilityPayload):
 
 
 class VulnerabilityMention(VulnerabilityPayload):
-    """A comment on a finding names a member as `@name`."""
+    """A comment on a finding mentions a member as `@name`.
+
+    `member_id` and `member` identify the mentioned member. `mentioned_by` is the comment's author.
+    """
 
     member_id: UUID
     member: Text
@@ -222,9 +238,10 @@ class AssetTechnologyRemoved(Payload):
 
 
 class VulnerabilityDetected(VulnerabilityPayload):
-    """A finding is new, or an open one has become more severe. The event has the finding's severity.
+    """A finding is new, or an open finding has become more severe.
 
-    `previous_severity` is set if a scan, an import or a user raised the severity.
+    The event's severity is the finding's `severity`, whatever the table of events shows. If a scan, an import
+    or a user raised the severity, `previous_severity` holds the old severity. For a new finding, it is null.
     """
 
     url: Text | None

@@ -75,7 +75,11 @@ class JobCreated(JobPayload):
 
 
 class JobStarted(JobPayload):
-    """A worker claimed the job. `worker_id` is null for a task, a wait and an approval."""
+    """A job started to run.
+
+    For a scan job, `worker_id` is the scan worker that claimed the job. It is null if the job's step is a
+    Python task, a timer or an approval, because no scan worker runs those steps.
+    """
 
     worker_id: UUID | None
 
@@ -83,6 +87,7 @@ class JobStarted(JobPayload):
 class JobCompleted(JobPayload):
     """A job completed, and its scan results were saved to the inventory.
 
+    `records` is the number of results that Runlane accepted, and `quarantined` the number that it rejected.
     `new` is the number of results that were not in the inventory before.
     """
 

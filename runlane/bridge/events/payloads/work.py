@@ -28,7 +28,7 @@ class WorkItemFailed(WorkItemPayload):
 
     `epoch` is the number of times that the item has been retried manually. `error_type` is the class of the
     handler's exception, if there was one. The message is in `last_error` of `GET /v1/work-items/{item_id}`.
-    The item of a step has a `run_id`.
+    If the item ran a step of a workflow, `run_id` identifies the workflow's run. Otherwise, `run_id` is null.
     """
 
     reason: Text
@@ -68,9 +68,10 @@ class WorkItemCancelled(WorkItemPayload):
 
 
 class ApplicationEmitted(Payload):
-    """An application's own event, with the `name` and `data` that it chose.
+    """Your application published an event of its own, with a `name` and `data` that the application chose.
 
-    If a task emitted it, `item_id` and `kind` identify the work item. They are null if it came from the API.
+    If a task emitted the event, `item_id` and `kind` identify the task's work item. Both fields are null if
+    the event was published through the API.
     """
 
     name: Text
