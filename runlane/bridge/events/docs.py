@@ -1,5 +1,6 @@
 """The generator of `docs/generated/events.md`."""
 
+import inspect
 from collections.abc import Mapping
 from typing import Final
 
@@ -75,7 +76,7 @@ def _sink_accepts(lane: Lane, leaf: Leaf[Payload]) -> bool:
 def _render_payload(payload: type[Payload]) -> list[str]:
     schema = payload.model_json_schema(mode="serialization")
     fields = [f"- `{name}`: {_describe_type(field)}" for name, field in schema["properties"].items()]
-    return [f"### {payload.__name__}", "", (payload.__doc__ or "").strip(), "", *fields]
+    return [f"### {payload.__name__}", "", inspect.cleandoc(payload.__doc__ or ""), "", *fields]
 
 
 def _describe_type(schema: Mapping[str, JsonValue]) -> str:
