@@ -36,7 +36,7 @@ async def servers(tmp_path: Path) -> AsyncIterator[Stack]:
         await execute_as_admin(
             stack,
             "DROP DATABASE runlane",
-            "DROP ROLE runlane, runlane_api, runlane_member, runlane_system, runlane_backup",
+            "DROP ROLE runlane, runlane_api, runlane_member, runlane_system, runlane_backup, runlane_worker",
             "CREATE ROLE admin LOGIN CREATEROLE CREATEDB BYPASSRLS PASSWORD 'admin'",
         )
         yield stack

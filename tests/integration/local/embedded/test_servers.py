@@ -197,6 +197,7 @@ async def test_roles_have_expected_privileges(stack: Stack) -> None:
         "runlane_api": (False, False, True),
         "runlane_member": (False, False, False),
         "runlane_system": (False, True, True),
+        "runlane_worker": (False, False, False),
         "runlane_backup": (False, True, False),  # It can log in only once it is given a password.
     }
     assert stack.database_admin is not None
