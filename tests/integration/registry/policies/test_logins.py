@@ -80,6 +80,7 @@ async def test_logs_show_credentials_only_at_the_named_site(
                 add_header Set-Cookie sid=$http_x_session;
                 location = / {{ return 302 http://$host/plain; }}
                 location = /plain {{ return 302 https://supplier.{ZONE}/home; }}
+                location = /json/version {{ if ($host != localhost) {{ return 400; }} }}
             }}""",
         )
 
