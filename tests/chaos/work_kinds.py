@@ -2,7 +2,6 @@
 
 import asyncio
 import fcntl
-import os
 import time
 from datetime import timedelta
 from functools import cache
@@ -29,10 +28,11 @@ class SleepPayload(Payload):
 
 
 SLEEP: Final = WorkKind(name="sleep", payload=SleepPayload, lease=timedelta(seconds=30))
+BLOCK: Final = WorkKind(name="block", payload=SleepPayload, lease=SLEEP.lease, isolated=True)
+"""For the items that block. In a shared process, the worker would rightly release their neighbours."""
 
 
-@handler(SLEEP)
-async def sleep(context: HandlerContext[SleepPayload]) -> None:
+async def _sleep(context: HandlerContext[SleepPayload]) -> None:
     """Sleep while holding a file lock, which detects concurrent execution of the item."""
     payload = context.item.payload
     with Path(payload.folder, str(context.item.id)).open("w") as lock:  # noqa: ASYNC230  # a local file
@@ -48,6 +48,10 @@ async def sleep(context: HandlerContext[SleepPayload]) -> None:
         while Path(payload.folder, HOLD).exists():  # noqa: ASYNC110, ASYNC240  # polling
             await asyncio.sleep(0.05)
         _log_execution("end", context)
+
+
+sleep = handler(SLEEP)(_sleep)
+block = handler(BLOCK)(_sleep)
 
 
 class EmitPayload(Payload):
@@ -72,5 +76,6 @@ def _log_execution(event: str, context: HandlerContext[SleepPayload]) -> None:
 
 @cache
 def _worker_pid() -> int:
-    """Return the parent of this process's watchdog."""
-    return psutil.Process(os.getppid()).ppid()
+    """Return the queue worker, which is the nearest ancestor above the watchdog and any fork server."""
+    ancestors = psutil.Process().parents()
+    return next(each.pid for each in ancestors if "runlane_sdk.runner" not in " ".join(each.cmdline()))

@@ -22,7 +22,7 @@ from runlane.work.runner.liveness import LOCK_FOLDER
 from runlane.work.states import GRACE, MAX_LOSSES
 from tests.chaos import work_kinds
 from tests.chaos.work_checks import LogEntry, check_work, read_execution_log
-from tests.chaos.work_kinds import EXECUTION_LOG, HOLD, SLEEP, SleepPayload
+from tests.chaos.work_kinds import BLOCK, EXECUTION_LOG, HOLD, SLEEP, SleepPayload
 from tests.e2e.installation import IDLE_TIMEOUT_S, remaining_problems
 from tests.support.paths import ROOT
 from tests.support.tuned_cli import ENTRY_POINT
@@ -73,9 +73,10 @@ class WorkPlan:
             if self.is_full and index < 2:
                 after, seconds = set(), LONG.total_seconds()
             payload = SleepPayload(folder=str(folder), seconds=seconds, is_blocking=index % 2 == 0)
+            kind = BLOCK if payload.is_blocking else SLEEP
             items.append(
                 NewItem(
-                    SLEEP.name, SLEEP.queue, -index // _GROUP, payload.model_dump_json(), after=tuple(after)
+                    kind.name, kind.queue, -index // _GROUP, payload.model_dump_json(), after=tuple(after)
                 )
             )
         return items
