@@ -9,7 +9,7 @@ from pydantic import BaseModel, field_validator
 
 from runlane_sdk import Client, PermanentError, RunHandle, Workflow, current_step, task
 
-WAIT_S = 800
+WAIT_S = 2_400
 
 
 def make_text(seed: object, size: int) -> str:

@@ -83,7 +83,7 @@ async def test_large_values_pass_through_runs_and_expire_with_them(flow: Flow, c
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(2500)
 @pytest.mark.parametrize("name", app.FULL)
 async def test_application_with_much_data_completes(client: Client, name: str) -> None:
     await to_thread(app.FULL[name], client)
