@@ -123,8 +123,9 @@ class StaleSlots(Payload):
 class WholeWorkspace(Payload):
     """The payload of a work item that flags the facts that no advisory has confirmed for a long time.
 
-    Each work item checks one page of a workspace's facts, and enqueues another item for the next page.
-    `after` identifies the last fact of the previous page. Omit `after` to start from the beginning.
+    A fact is a value that Runlane has taken from advisories, such as the severity of a CVE. Each work item
+    looks for outdated facts in one batch, and enqueues another item for the next batch. `after` identifies
+    the last fact of the previous batch. Omit `after` to start from the beginning.
     """
 
     after: Ref | None = None

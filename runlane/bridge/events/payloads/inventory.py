@@ -112,8 +112,9 @@ class VulnerabilityChanged(VulnerabilityPayload):
     a comparison of the service's version with an `advisory`, a `move` (another finding now covers the same
     weakness), or `time` (the acceptance of the risk expired).
 
-    Runlane counts a closed finding as dismissed if `cause` is `advisory` or `move`, and as no longer seen for
-    any other cause.
+    Runlane counts a finding that was closed without proof of a fix as "no longer seen". It counts the finding
+    as "dismissed" instead if the advisories no longer match the service's version (the cause `advisory`), or
+    if another finding now covers the same weakness (the cause `move`).
     """
 
     run_id: UUID | None = None
