@@ -17,7 +17,7 @@ that follow the migration, so that a refused credential ends the upgrade before 
 {{- if $choice.all }}{{ $args = append $args "--all-workspaces" }}{{ end }}
 {{- $job := deepCopy $.Values.migrate }}
 {{- $_ := set $job "args" $args }}
-{{- $_ := set $job "secrets" (list "database_url") }}
+{{- $_ := set $job "secrets" (list "database_url" "database_system_url") }}
 {{- $_ := set $job "workerSecretName" $process.secretName }}
 {{- $context := dict "root" $ "name" "credential" "process" $job }}
 {{- if $process.isSecretGenerated }}

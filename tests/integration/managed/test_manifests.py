@@ -250,6 +250,7 @@ def test_credentials_follow_the_migration_and_name_their_workspaces(helm: Path) 
         ["--all-workspaces"],
         ["--workspace=eu", "--workspace=us"],
     ]
+    assert all(list_secrets(get_pod(job)) == {"database_url", "database_system_url"} for job in jobs.values())
     assert max(len(each["metadata"]["name"]) for each in jobs.values()) == 63
     assert {each["metadata"]["annotations"]["helm.sh/hook-weight"] for each in jobs.values()} == {"2"}
     long_url = read_urls(resources[f"Secret/runlane-worker-{'a' * 50}"])["runlane_database_worker_url"]

@@ -1,6 +1,7 @@
 """Creating, rotating and revoking the credentials of applications' workers."""
 
 import asyncio
+import re
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from runlane_sdk.kinds import OpenPayload, WorkKind
 from tests.support.cli import CommandResult, run_cli
 from tests.support.databases import execute_as_admin
 from tests.support.factories import insert_workspace
+from tests.support.paths import ROOT
 from tests.support.tcp import serve_tcp
 from tests.support.waiting import until
 
@@ -198,6 +200,20 @@ async def test_apply_changes_only_what_differs_and_revives_no_password(
     await operator.get_url("revoke")
     assert "rotated or revoked" in (await operator.run("credential", "apply", url=second)).err
     assert "at least 24" in (await operator.run("credential", "apply", url=operator.build_url("short"))).err
+
+
+async def test_helm_job_has_the_secrets_that_apply_needs(operator: Operator, tmp_path: Path) -> None:
+    template = (ROOT / "deploy/helm/templates/credentials.yaml").read_text()
+    (listed,) = re.findall(r'set \$job "secrets" \(list (.+)\)', template)
+    url = operator.build_url("a" * 24)
+    env = {"RUNLANE_DATABASE_WORKER_URL": url}
+    for name in re.findall(r"\w+", listed):
+        env[f"RUNLANE_{name.upper()}"] = getattr(operator.settings, name)
+
+    result = await asyncio.to_thread(run_cli, "admin", "credential", "apply", env=env, cwd=tmp_path)
+
+    assert result.code == 0, result.err
+    assert await list_visible(url) == ["test"]
 
 
 async def test_upgrade_keeps_all_workspaces_and_doctor_names_the_old_role(
