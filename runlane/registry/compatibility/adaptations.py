@@ -1,3 +1,4 @@
+# SQL interpolates only constants; values are bound parameters.
 """The worker function that decides whether a step of another release's run can be executed, and how.
 
 Source: `docs/adr/0065-run-a-step-if-its-data-fits.md`.
@@ -12,6 +13,7 @@ from runlane.core.offload import run_in_thread
 from runlane.db.connection import Connection
 from runlane.registry.compatibility.step_fit import Code, Document, JobRef, RunFit, get_task_name
 from runlane.registry.compatibility.stored_runs import CodeLoader, FanOuts, has_large_values
+from runlane.registry.jobs.item_lookup import FROM_ITEM_JOB
 from runlane.work import large_values
 from runlane.work.declared_types import Misfit
 from runlane.work.functions import CallContext
@@ -19,14 +21,10 @@ from runlane_sdk._engine.arguments import RESULT
 from runlane_sdk._transport.protocol import UNREADABLE
 from runlane_sdk.steps import Adaptation
 
-_JOB: Final = """
+_JOB: Final = f"""
 SELECT j.run_id, j.step_id, j.subject_id, j.spec, h.definition, w.release
-FROM work_items w
-JOIN work_item_details d ON d.workspace_id = $1 AND d.item_id = $2
-JOIN jobs j ON j.workspace_id = $1 AND j.work_item_id = $2 AND j.id = CASE
-  WHEN pg_input_is_valid(d.provenance ->> 'job', 'uuid') THEN (d.provenance ->> 'job')::uuid END
-JOIN job_histories h ON h.id = j.run_id
-WHERE w.workspace_id = $1 AND w.id = $2
+{FROM_ITEM_JOB}
+JOIN work_items w ON w.workspace_id = $1 AND w.id = $2
 """
 
 # The earlier defaults win. A run that already has these is not locked.

@@ -1,0 +1,26 @@
+"""A worker finds the job of a step by its ID, however many other jobs there are."""
+
+import pytest
+
+from runlane.registry.compatibility import adaptations
+from runlane.registry.runs import task_functions
+from tests.support.databases import Database
+from tests.support.registry.manual_runs import Flow
+from tests.support.work.worker_credentials import open_worker_pool
+
+pytestmark = pytest.mark.integration
+
+_JOBS_READ = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'jobs'"
+
+
+async def test_worker_reads_only_its_own_job(flow: Flow, database: Database) -> None:
+    await flow.start(list(range(20)), charge={"run": "task:steps.charge", "for_each": "list"})
+    item = (await flow.claim())[-1]
+    statements = (task_functions._SOURCES, task_functions._JOB, task_functions._STEPS, adaptations._JOB)
+
+    async with await open_worker_pool(database.owner) as pool, pool.acquire() as conn, conn.transaction():
+        await conn.execute("SET LOCAL enable_seqscan = off")  # Otherwise it is the best plan for 21 jobs.
+        for statement in statements:
+            before = await conn.fetchval(_JOBS_READ)
+            assert await conn.fetch(statement, item.workspace_id, item.id)
+            assert await conn.fetchval(_JOBS_READ) - before == 1, statement
