@@ -57,8 +57,7 @@ def _compare(document: Document, title: str, more_rows: Sequence[Row] = ()) -> s
 
 def headline(document: Document, more_rows: Sequence[Row] = (), note: str = "") -> str:
     introduction = (
-        f"**Workflows** of {RUN_STEPS} empty steps, {RUNS_AT_ONCE} at a time. Runlane also records each "
-        "step as a job and a work item, with their events. "
+        f"**Workflows** of {RUN_STEPS} empty steps, {RUNS_AT_ONCE} at a time. "
         "[Sizing](docs/operations/sizing.md#runs-of-workflows) says how to get more."
     )
     origin = "{cores} cores, `{commit}`".format(**document["origin"])
