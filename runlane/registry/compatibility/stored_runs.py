@@ -59,6 +59,7 @@ FROM unnest($2::uuid[]) AS k (id),
 _WITH_RESULTS: Final = f"'{WorkflowTool.TASK}', '{WorkflowTool.CHILD}', '{WorkflowTool.RECEIVE}'"
 
 # A job of 0.3.0 has no release. Only the types of its run's release can have written its result.
+# Under row-level security, no index serves a comparison with `coalesce`, unless that is in a subquery.
 _RESULTS: Final = f"""
 SELECT s.run_id, s.step_id, s.closed_at IS NOT NULL AS has_ended, j.subject_id, j.result AS value,
   j.status = {COMPLETED} AS is_completed, coalesce(j.release, executed.release) AS release, executed.task,
@@ -77,7 +78,7 @@ LEFT JOIN LATERAL (
   WHERE h.id = s.executed_in AND e.step_id = s.step_id {AS_LOOKUP}) executed ON true
 LEFT JOIN LATERAL (
   SELECT * FROM jobs j WHERE run_id = s.executed_in AND step_id = s.step_id
-    AND subject_id BETWEEN coalesce(own.id, $first::uuid) AND coalesce(own.id, $last::uuid)
+    AND subject_id BETWEEN (SELECT coalesce(own.id, $first::uuid)) AND (SELECT coalesce(own.id, $last::uuid))
     AND completed_at IS NOT NULL AND NOT {is_rerun("j")} {AS_LOOKUP}) j ON true
 """
 
