@@ -202,18 +202,20 @@ async def test_apply_changes_only_what_differs_and_revives_no_password(
     assert "at least 24" in (await operator.run("credential", "apply", url=operator.build_url("short"))).err
 
 
-async def test_helm_job_has_the_secrets_that_apply_needs(operator: Operator, tmp_path: Path) -> None:
+async def test_helm_job_has_only_the_secrets_that_apply_needs(operator: Operator, tmp_path: Path) -> None:
     template = (ROOT / "deploy/helm/templates/credentials.yaml").read_text()
     (listed,) = re.findall(r'set \$job "secrets" \(list (.+)\)', template)
     url = operator.build_url("a" * 24)
     env = {"RUNLANE_DATABASE_WORKER_URL": url}
-    for name in re.findall(r"\w+", listed):
+    names = re.findall(r"\w+", listed)
+    for name in names:
         env[f"RUNLANE_{name.upper()}"] = getattr(operator.settings, name)
 
     result = await asyncio.to_thread(run_cli, "admin", "credential", "apply", env=env, cwd=tmp_path)
 
     assert result.code == 0, result.err
     assert await list_visible(url) == ["test"]
+    assert set(names) == {"database_url", "database_system_url"}
 
 
 async def test_upgrade_keeps_all_workspaces_and_doctor_names_the_old_role(
