@@ -71,7 +71,9 @@ Takes a dict of root, name and process.
 {{- $env := dict -}}
 {{- range $name, $value := .Values.env -}}
 {{- $isRead := regexMatch (printf "^(%s|(HTTPS?|NO)_PROXY|OTEL_\\w+|TZ)$" $settings) (upper $name) -}}
-{{- $isSecret := or (regexMatch "_(HEADERS|CLIENT_KEY)$" $name) (regexMatch "://[^/]*@" (toString $value)) -}}
+{{- /* Clients also accept a proxy's URL without a scheme. */ -}}
+{{- $login := ternary "@" "://[^/]*@" (hasSuffix "_PROXY" (upper $name)) -}}
+{{- $isSecret := or (regexMatch "_(HEADERS|CLIENT_KEY)$" $name) (regexMatch $login (toString $value)) -}}
 {{- if and $isRead (not $isSecret) }}{{ $_ := set $env $name $value }}{{ end -}}
 {{- end -}}
 {{ toJson $env }}

@@ -206,6 +206,7 @@ def test_application_gets_a_credential_and_no_secret_of_the_server(helm: Path) -
         **ENV,
         **dict.fromkeys(secrets, "hunter2"),
         "HTTPS_PROXY": "http://a:hunter2@p",
+        "http_proxy": "a:hunter2@p:3128",
         "RUNLANE_WORK_SLOTS": 3,
     }
 
