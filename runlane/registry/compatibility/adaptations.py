@@ -1,4 +1,3 @@
-# SQL interpolates only constants; values are bound parameters.
 """The worker function that decides whether a step of another release's run can be executed, and how.
 
 Source: `docs/adr/0065-run-a-step-if-its-data-fits.md`.
