@@ -140,6 +140,13 @@ def _list_rules(job: ProbeJob, host: str) -> Iterator[tuple[Check, HttpRule]]:
             continue
         if rule.detector == "tokens" and not gitleaks.is_loaded():  # It would pass without having looked.
             continue
+        tries_values = rule.detector in PATH_DETECTORS or (check.default_login and rule.paths)
+        if any(check.values) and not tries_values:
+            job.omissions.add(
+                "The check's `values` were not tried. An HTTP check tries them only as logins, "
+                "so give it `default_login: true` and `paths`, or remove `values`.",
+                check.id,
+            )
         if "{{" not in "".join(rule.paths):
             yield check, rule
         elif paths := rule.expand_paths(variables):

@@ -203,6 +203,24 @@ async def test_start_url_is_checked_like_a_root_and_evidence_is_only_the_named_g
     assert finding["evidence"].endswith(": Billing 2.1")
 
 
+@pytest.mark.parametrize(
+    ("change", "is_reported"),
+    [
+        ({}, False),
+        ({"values": ["a:b"], "default_login": True}, False),
+        ({"values": ["a:b"]}, True),
+        ({"values": ["a:b"], "default_login": True, "http": {"applies_to": "pages", "match": ["zz"]}}, True),
+    ],
+)
+async def test_values_that_are_never_tried_are_reported(change: dict[str, Any], is_reported: bool) -> None:
+    options = {"checks": [WEB_CHECK | change], "only": [ID, "sql-error"], "default_logins": True}
+    async with serve_http(lambda _: MISSING) as server:
+        _, result = await scan(webcheck.run_job, {"port": server.port}, intrusive=True, **options)
+
+    assert (result.error or "").startswith(f"{ID}: The check's `values` were not tried.") is is_reported
+    assert "sql-error" not in (result.error or "")
+
+
 @pytest.mark.parametrize(("status", "is_settled"), [(404, True), (500, False)])
 @pytest.mark.parametrize(
     ("check", "path"),
