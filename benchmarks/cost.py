@@ -17,6 +17,7 @@ _WAL_POSITION = "SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint"
 
 _SUMMARIES_ARE_CURRENT: Final = """
 SELECT NOT EXISTS (SELECT FROM pending_summary_runs)
+  AND NOT EXISTS (SELECT FROM pending_summary_hosts)
   AND NOT EXISTS (SELECT FROM target_summaries WHERE stale_since IS NOT NULL)
 """
 
@@ -100,7 +101,7 @@ async def wait_until_drained(pool: Pool, began: float | None = None) -> None:
 
 
 async def wait_for_summaries(pool: Pool) -> None:
-    """Wait for the background recount of target summaries, which would burden the next measurement."""
+    """Wait for the recount of target and host summaries, which would burden the next measurement."""
     await wait_until(lambda: pool.fetchval(_SUMMARIES_ARE_CURRENT))
 
 
