@@ -14,9 +14,6 @@ _PROJECTED_GROUPS: Final = {
     "Scan workers and their probes": ("probes", "scan worker"),
     "PostgreSQL": ("postgres",),
     "Temporal": ("temporal",),
-    "API and gateway": ("api", "gateway"),
-    "Core and result workers": ("core", "results"),
-    "Lanes and Redis": ("lanes", "valkey"),
 }
 _HEADER: Final = ("Scan", "Sites", "Found", "Requests/site", "CPU/site", "Time", "Time/site", "Database/site")
 
@@ -48,15 +45,17 @@ def projection(document: Document) -> str:
     for scan in week["scans"]:
         daily.update(scan["cpu_s_by_group"])
     columns = ((large["cpu_s_by_group"], large["sites"]), (daily, _total(week, "sites")))
+    rest = {group for cpu_s, _ in columns for group in cpu_s}.difference(*_PROJECTED_GROUPS.values())
+    parts = {**_PROJECTED_GROUPS, "Everything else, such as the API, the lanes and Redis": tuple(rest)}
     rows = [
         [
             title,
             *(
-                f"{sum(cpu_s[g] for g in groups) / sites * _PROJECTED_SITES / 3600:.1f} h"
+                f"{sum(cpu_s.get(g, 0) for g in groups) / sites * _PROJECTED_SITES / 3600:.1f} h"
                 for cpu_s, sites in columns
             ),
         ]
-        for title, groups in _PROJECTED_GROUPS.items()
+        for title, groups in parts.items()
     ]
     growth = (large["growth_bytes"], sum(week["growth_bytes_by_table"].values()))
     sizes = (size / sites * _PROJECTED_SITES / 1e9 for size, (_, sites) in zip(growth, columns, strict=True))

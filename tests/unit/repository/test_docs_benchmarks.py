@@ -1,6 +1,7 @@
 """The documentation that is generated from the benchmarks' results."""
 
 import json
+import re
 import shutil
 import subprocess
 from dataclasses import asdict
@@ -11,6 +12,7 @@ import pytest
 
 from benchmarks import docs
 from benchmarks.cost import Cost
+from benchmarks.estate.rendering import projection
 from benchmarks.peers import rendering, runs, steady, waiting_tables
 from benchmarks.peers.model import (
     Comparison,
@@ -23,7 +25,7 @@ from benchmarks.peers.model import (
     Workload,
 )
 from benchmarks.peers.queues.task_log import TaskLog
-from benchmarks.publishing import Document, describe_commit
+from benchmarks.publishing import RECORDED, Document, describe_commit
 from benchmarks.scaling import Point
 
 ORIGIN = {"date": "2026-12-01", "commit": "abc1234", "cores": 2, "machine": "x86_64", "python": "3.11.7"}
@@ -49,6 +51,15 @@ def test_generated_benchmark_docs_match_the_recorded_results() -> None:
     stale = [path.name for path, content in docs.render().items() if path.read_text() != content]
 
     assert stale == [], "Run `make bench-docs`."
+
+
+def test_estate_projection_counts_every_process() -> None:
+    document = json.loads((RECORDED / "estate.json").read_text())
+    document["large"] |= {"sites": 100_000, "cpu_s_by_group": {"probes": 3_600, "a new process": 7_200}}
+
+    hours = re.findall(r"^\|[^|]+\| ([\d.]+) h ", projection(document), re.MULTILINE)
+
+    assert sum(map(float, hours)) == 3
 
 
 def test_peer_tables_and_chart_show_losses() -> None:
