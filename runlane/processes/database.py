@@ -12,12 +12,13 @@ import structlog
 
 from runlane.core.backoff import Backoff
 from runlane.db.connection import Pool, open_pool
+from runlane.db.errors import DRIVER_ERRORS, is_transient
 from runlane.maintenance.db_health import is_writable
 from runlane.settings import Settings
 from runlane.telemetry import health
 
 log = structlog.get_logger(__name__)
-ConnectedT = TypeVar("ConnectedT")
+ResultT = TypeVar("ResultT")
 
 MIN_RETRY_DELAY: Final = timedelta(milliseconds=100)
 MAX_RETRY_DELAY: Final = timedelta(seconds=2)
@@ -36,14 +37,25 @@ async def connect_database(settings: Settings, name: str, planner: Mapping[str, 
     return await retry_forever("postgresql", connect, (OSError, RuntimeError, asyncpg.PostgresError))
 
 
+async def wait_out_outage(step: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    """Repeat a step of a process's start until no temporary database error interrupts it."""
+    return await retry_forever("postgresql", step, DRIVER_ERRORS, only_if=is_transient)
+
+
 async def retry_forever(
-    server: str, connect: Callable[[], Awaitable[ConnectedT]], errors: tuple[type[Exception], ...]
-) -> ConnectedT:
+    server: str,
+    step: Callable[[], Awaitable[ResultT]],
+    errors: tuple[type[Exception], ...],
+    *,
+    only_if: Callable[[Exception], bool] = lambda _: True,
+) -> ResultT:
     backoff = Backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
     while True:
         try:
-            return await connect()
+            return await step()
         except errors as error:
+            if not only_if(error):
+                raise
             pause_s = backoff.next().total_seconds()
             log.warning(
                 "server_unavailable", server=server, error=str(error)[:200], retry_s=round(pause_s, 2)

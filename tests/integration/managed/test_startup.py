@@ -1,19 +1,25 @@
 """Processes stop at startup if a server rejects a setting, and wait interruptibly if it does not answer."""
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any
 from unittest.mock import AsyncMock
 from urllib.parse import urlsplit
 
+import asyncpg
 import pytest
 from pydantic import SecretStr
+from structlog.testing import capture_logs
 
 from lanes.runner import run_lanes
 from runlane.cli import startup
 from runlane.cli.commands.processes import REQUIRED_SETTINGS, SHUTDOWN_TIMEOUT_S
 from runlane.core.errors import Invalid
 from runlane.core.tasks import StoppedDuringStartup
+from runlane.db.connection import Connection
 from runlane.processes.gateway.server import run_gateway
 from runlane.processes.queue_worker import run_queue_worker
 from runlane.processes.temporal_workers import run_core, run_results
@@ -24,7 +30,8 @@ from tests.support.databases import database_url
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.tls import Authority
 from tests.support.tcp import serve_tcp
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, until
+from tests.support.work.work_runner_harness import APP, queue_worker, run_worker
 
 pytestmark = pytest.mark.integration
 
@@ -143,3 +150,49 @@ async def test_process_stops_while_a_server_is_silent(
             pass
 
     assert connected.is_set()
+
+
+def interrupt_once(monkeypatch: pytest.MonkeyPatch, step: str, statement: str) -> list[str]:
+    """Run a statement before the first call of a function, on its connection. Return the calls so far."""
+    original = resolve_name(step)
+    calls: list[str] = []
+
+    async def interrupted(conn: Connection, *args: object, **options: object) -> object:
+        calls.append(step)
+        if len(calls) == 1:
+            await conn.execute(statement)
+        return await original(conn, *args, **options)
+
+    monkeypatch.setattr(step, interrupted)
+    return calls
+
+
+@pytest.mark.parametrize(
+    ("step", "changes"),
+    [
+        ("runlane.work.applications.register_kinds", {}),
+        ("runlane.processes.queue_worker.load_versions", {}),
+        ("runlane.work.applications.list_overridden", {"work_apps": ""}),
+    ],
+    ids=["before_admission", "after_admission", "built_in_tasks"],
+)
+async def test_queue_worker_starts_although_it_loses_its_connection(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch, step: str, changes: dict[str, Any]
+) -> None:
+    calls = interrupt_once(monkeypatch, step, "SELECT pg_terminate_backend(pg_backend_pid())")
+
+    with capture_logs() as lines:
+        async with queue_worker(settings, **changes):
+            await until(lambda: "worker_started" in [line["event"] for line in lines])
+
+    assert len(calls) > 1
+
+
+async def test_queue_worker_does_not_wait_for_a_missing_privilege(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    interrupt_once(monkeypatch, "runlane.work.applications.register_kinds", "SELECT FROM pg_authid")
+
+    with pytest.raises(asyncpg.InsufficientPrivilegeError):
+        async with asyncio.timeout(WAIT_S):
+            await run_worker(settings.model_copy(update=APP), asyncio.Event(), python=sys.executable)
