@@ -62,7 +62,8 @@ async def queue_worker(
 async def run_worker(settings: Settings, stop: asyncio.Event, **options: Any) -> None:
     """Like `run_queue_worker`, but an application's worker gets a credential, and an API that admits it."""
     if not settings.work_apps:
-        await run_queue_worker(settings, stop, **options)
+        with suppress(StoppedDuringStartup):  # A test may end before its worker has started.
+            await run_queue_worker(settings, stop, **options)
         return
     url = settings.database_worker_url or await grant_credential(settings.database_url)
     own = settings.model_copy(update={"database_worker_url": url}).for_application_worker()
