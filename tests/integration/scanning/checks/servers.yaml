@@ -298,7 +298,10 @@ Glances:
   needs: glances
   ports: [61208]
   weak: [glances-no-auth]
-  run: printf '$PASSWORD\n$PASSWORD\nn\n' | glances -w -B $ADDRESS --disable-check-update «¦--password»
+  run: |
+    hash=$(printf '$PASSWORD\n$PASSWORD\n' | glances --set-password | grep ^pbkdf2)
+    printf '[outputs]\npassword=%s\n' "«¦$hash»" >glances.conf
+    glances -w -B $ADDRESS -C glances.conf
 
 GNU telnetd:
   needs: telnetd xinetd
