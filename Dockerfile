@@ -5,7 +5,7 @@
 #
 # Downloads also trust deploy/files/proxy-ca.pem. See "Build the images" in docs/operations/images.md.
 
-FROM python:3.12-slim-bookworm AS base
+FROM python:3.14-slim-bookworm AS base
 RUN python -m venv /opt/runlane \
     && mkdir -p /run/secrets \
     && useradd --system --uid 10001 --no-create-home --home-dir /var/lib/runlane --shell /usr/sbin/nologin runlane \

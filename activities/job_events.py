@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import TypedDict, TypeVar
+from typing import TypedDict
 from uuid import UUID
 
 from runlane.bridge.events import (
@@ -21,7 +21,6 @@ from runlane.registry.lifecycle.states import JobVerb
 from runlane.registry.scan_jobs.finalization import FinalizedAttempt, OpenAttempt
 
 _JOB = EVENT_CATALOG.job
-JobPayloadT = TypeVar("JobPayloadT", bound=scanning.JobPayload)
 
 
 def build_job_events(decisions: Sequence[FinalizedAttempt], now: datetime) -> list[Envelope | TemplatedEvent]:
@@ -88,7 +87,9 @@ def _build_completed_template(
     return EventTemplate(example, ("job_id",), attempt)
 
 
-def _wrap(leaf: Leaf[JobPayloadT], payload: JobPayloadT, job: OpenAttempt) -> Envelope:
+def _wrap[JobPayloadT: scanning.JobPayload](
+    leaf: Leaf[JobPayloadT], payload: JobPayloadT, job: OpenAttempt
+) -> Envelope:
     subject = names.job_subject(job.job_id)
     return envelope(leaf, payload, workspace_id=job.workspace_id, subject=subject, ordinal=job.attempt)
 

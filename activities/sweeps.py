@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from itertools import product
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 from temporalio import activity
@@ -53,12 +53,11 @@ HANGS_AFTER_S: Final = 150.0  # If that one has run this long, the call fails so
 PURGE_PAGE_S: Final = 1.0  # The pages of a purge grow until one takes this long.
 FINALIZE_BATCH_SIZE: Final = 16  # The same number that a run workflow finalizes at once.
 
-ResultT = TypeVar("ResultT")
-PageFinder: TypeAlias = Callable[[Connection, UUID, int], Awaitable[list[UUID]]]
+type PageFinder = Callable[[Connection, UUID, int], Awaitable[list[UUID]]]
 """Returns up to `limit` ids after a given id, in order."""
-PageAction: TypeAlias = Callable[[Connection, Sequence[UUID]], Awaitable[Sequence[ResultT]]]
+type PageAction[ResultT] = Callable[[Connection, Sequence[UUID]], Awaitable[Sequence[ResultT]]]
 """Changes the given rows in one transaction and returns one value per changed row."""
-PartRunner: TypeAlias = Callable[[Loop, str], Awaitable[SweepCounts]]
+type PartRunner = Callable[[Loop, str], Awaitable[SweepCounts]]
 """Takes the loop under which it parks rows, and a cursor."""
 
 _LOOPS: Final = {part: Loop(f"sweep {part}", each.every) for each in SWEEPS.values() for part in each.parts}
@@ -201,7 +200,7 @@ class SweepActivities:
                 await parking.unpark_all(conn, _LOOPS[part])
         return counts
 
-    async def _process_pages(
+    async def _process_pages[ResultT](
         self,
         find: PageFinder,
         action: PageAction[ResultT],
@@ -223,7 +222,7 @@ class SweepActivities:
             if clock() - started_at > TIME_BUDGET_S:
                 return replace(counts, cursor=str(after))
 
-    async def _apply(
+    async def _apply[ResultT](
         self, loop: Loop, found: Sequence[UUID], action: PageAction[ResultT]
     ) -> tuple[list[ResultT], int]:
         """Apply an action to rows, and return its results and the number of rows that were parked."""
@@ -420,14 +419,14 @@ class SweepActivities:
                     await parking.park(conn, loop, workspace_id, error)
         return counts
 
-    async def _stop_workspace(self, workspace_id: UUID) -> AsyncGenerator[int, None]:
+    async def _stop_workspace(self, workspace_id: UUID) -> AsyncGenerator[int]:
         while True:
             async with self._pool.acquire() as conn, conn.transaction():
                 if not await purge.stop_next(conn, workspace_id):
                     return
             yield 1
 
-    async def _empty_workspace(self, workspace_id: UUID) -> AsyncGenerator[int, None]:
+    async def _empty_workspace(self, workspace_id: UUID) -> AsyncGenerator[int]:
         """Remove a stopped workspace's workflows, rows and objects, yielding the size of each page."""
         async with self._pool.acquire() as conn, conn.transaction():
             if await purge.stop_next(conn, workspace_id) or await purge.has_unsent_commands(

@@ -5,7 +5,7 @@ FastAPI dependency would run only after the body had been parsed.
 """
 
 from contextlib import AbstractContextManager, suppress
-from typing import Final, TypeAlias
+from typing import Final
 from urllib.parse import quote
 
 import structlog
@@ -35,7 +35,7 @@ OPENAPI_PATH: Final = f"{ROOT}openapi.json"
 
 _JOIN_PATH: Final = f"{WORKER_ROOT}join"
 
-Caller: TypeAlias = Principal | Worker
+type Caller = Principal | Worker
 
 
 class AuthenticationMiddleware:

@@ -4,7 +4,7 @@ Source: RFC 9110 (If-Match), RFC 6585 (428).
 """
 
 import re
-from typing import Annotated, Final, Protocol, TypeVar
+from typing import Annotated, Final, Protocol
 
 from fastapi import Header, Response
 
@@ -44,10 +44,7 @@ class _Versioned(Protocol):
     def version(self) -> int: ...
 
 
-_VersionedT = TypeVar("_VersionedT", bound=_Versioned)
-
-
-def with_etag(response: Response, resource: _VersionedT) -> _VersionedT:
+def with_etag[VersionedT: _Versioned](response: Response, resource: VersionedT) -> VersionedT:
     """Set the response's `ETag` header to a resource's version, and return the resource."""
     response.headers["ETag"] = etag(resource.version)
     return resource

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import structlog
 from asyncpg import LockNotAvailableError
@@ -40,7 +40,7 @@ _HTTP_DETAILS: Final = {400: "The request body is not valid JSON.", 404: "Nothin
 _RPC_INVALID_REQUEST: Final = -32600
 """JSON-RPC 2.0, section 5.1."""
 
-Responses: TypeAlias = dict[int | str, dict[str, Any]]
+type Responses = dict[int | str, dict[str, Any]]
 """OpenAPI entries by HTTP status, as FastAPI takes them."""
 
 log = structlog.get_logger(__name__)

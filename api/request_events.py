@@ -11,7 +11,7 @@ Source: event bridge specification, "Publishing".
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
-from typing import Final, ParamSpec, TypeAlias, TypeVar, cast
+from typing import Final, cast
 from uuid import UUID
 
 from pydantic import BaseModel, JsonValue
@@ -23,14 +23,10 @@ from runlane.bridge.events.payloads.administration import RequestPayload
 from runlane.core.errors import Defect
 from runlane.core.read_models import to_json
 
-P = ParamSpec("P")
-ResponseT = TypeVar("ResponseT")
-RequestT = TypeVar("RequestT", bound=RequestPayload)
-
 MAX_LIST_LENGTH: Final = 20
 """A longer list is replaced by its length in the event."""
 
-Extractor: TypeAlias = Callable[[Mapping[str, JsonValue], object], Mapping[str, JsonValue]]
+type Extractor = Callable[[Mapping[str, JsonValue], object], Mapping[str, JsonValue]]
 """Builds event fields from the response and the body fields that the caller set, except `reason`."""
 
 
@@ -40,7 +36,7 @@ def response_fields(*fields: str) -> Extractor:
     }
 
 
-def emits(
+def emits[RequestT: RequestPayload, **P, ResponseT](
     leaf: Leaf[RequestT],
     subject: Callable[[UUID], str],
     *,

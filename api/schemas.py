@@ -2,7 +2,7 @@
 
 from dataclasses import asdict
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Self
 
 from fastapi import Query
 from pydantic import (
@@ -25,8 +25,6 @@ from runlane_sdk.scope import Entries, Scope
 
 if TYPE_CHECKING:
     from api.dependencies import Access
-
-ItemT = TypeVar("ItemT")
 
 
 def _validate_printable(value: str) -> str:
@@ -130,7 +128,7 @@ class EventFilterResponse(ResponseModel):
     scope: Scope
 
     @classmethod
-    async def of(cls, access: "Access", row: Any, **extra: object) -> Self:
+    async def of(cls, access: Access, row: Any, **extra: object) -> Self:
         """Convert a dataclass with a resolved `filter`."""
         scope = await name_scope(access.conn, access.workspace_id, row.filter.scope)
         return cls.model_validate({**asdict(row), **dict(row.filter), "scope": scope, **extra})
@@ -204,7 +202,7 @@ Timestamp = Annotated[AwareDatetime, AfterValidator(_validate_year)]
 """A timezone-aware time within a range that the database can compare."""
 
 
-class Items(ResponseModel, Generic[ItemT]):
+class Items[ItemT](ResponseModel):
     """A complete list, without paging."""
 
     items: list[ItemT]

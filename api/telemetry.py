@@ -66,7 +66,7 @@ class TelemetryMiddleware:
                 raise
 
 
-def _record(scope: Scope, status: int, duration_s: float, span: "Span | None") -> None:
+def _record(scope: Scope, status: int, duration_s: float, span: Span | None) -> None:
     method, route = scope["method"] if scope["method"] in _METHODS else "OTHER", _get_route(scope)
     _REQUESTS.labels(method, route, status).inc()
     _SECONDS.labels(method, route).observe(duration_s)

@@ -173,7 +173,7 @@ async def measure(stack: Stack) -> Growth:
 
 
 @asynccontextmanager
-async def _open_dataset(stack: Stack, finished: int) -> AsyncIterator[tuple[Pool, "Dataset"]]:
+async def _open_dataset(stack: Stack, finished: int) -> AsyncIterator[tuple[Pool, Dataset]]:
     name = f"growth_{finished}"
     async with temporary_database(stack, name) as (owner_url, pool):
         # Skipping the foreign key checks, which takes a superuser, makes the inserts much faster.

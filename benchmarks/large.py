@@ -85,8 +85,8 @@ class Sizes:
 
 @dataclass(frozen=True, slots=True)
 class LargeResults:
-    run: "LargeRun"
-    cancelled: "CancelledRun"
+    run: LargeRun
+    cancelled: CancelledRun
     bus: LargeBus
 
 

@@ -136,7 +136,7 @@ class Neighbor:
         self._sent = 0
 
     @classmethod
-    async def make(cls, platform: Platform, pool: Pool) -> "Neighbor":
+    async def make(cls, platform: Platform, pool: Pool) -> Neighbor:
         """Create the workspace, and recipients in both workspaces."""
         async with pool.acquire() as conn, conn.transaction():
             workspace_id = await workspace_service.create_workspace(conn, "neighbor")

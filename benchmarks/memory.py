@@ -52,7 +52,7 @@ def read_tree(pid: int) -> tuple[float, float]:
         try:
             mappings = process.memory_maps(grouped=True)
             rollup = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
-        except (psutil.NoSuchProcess, ProcessLookupError, FileNotFoundError):
+        except psutil.NoSuchProcess, ProcessLookupError, FileNotFoundError:
             continue
         pss += 1024 * sum(map(int, _NOT_FILE_BACKED.findall(rollup)))
         for mapping in mappings:

@@ -33,7 +33,7 @@ def describe_commit(repository: Path) -> str:
     try:
         changed = git("diff", "--name-only", "HEAD", "--", *(f":!{path}" for path in _OUTPUTS))
         return git("rev-parse", "--short", "HEAD").strip() + ("-dirty" if changed else "")
-    except (FileNotFoundError, subprocess.CalledProcessError):
+    except FileNotFoundError, subprocess.CalledProcessError:
         return "unknown"
 
 

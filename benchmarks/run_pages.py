@@ -15,7 +15,7 @@ from importlib import import_module
 from pathlib import Path
 from statistics import median
 from sys import executable
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 import asyncpg
@@ -43,7 +43,7 @@ MAX_RATIO: Final = 1.5
 WARM_UP_ROUNDS: Final = 2
 ROUNDS: Final = 5
 
-TimePage: TypeAlias = Callable[[str], Awaitable[float]]
+type TimePage = Callable[[str], Awaitable[float]]
 
 # The runs span ten days. A tenth are children, 1 in 19 has failed, and the newest 200 wait for approval.
 _ROWS: Final = """
@@ -113,7 +113,7 @@ async def measure(platform: Platform, baseline: str) -> list[Bound]:
             async with signed_in(api, workspace_id) as console:
                 bounds = [await _check_counts(admin, console, path) for path in ("/", workflow)]
             with tempfile.TemporaryDirectory(prefix="runlane-baseline-") as folder:
-                install_release(Path(folder), "0.3.0", baseline)
+                install_release(Path(folder), "0.3.0", baseline, executable)
                 async with (
                     _open_timer(f"{folder}/bin/python", settings, workspace_id) as before,
                     _open_timer(executable, settings, workspace_id) as after,

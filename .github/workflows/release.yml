@@ -15,7 +15,7 @@ jobs:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
       - uses: actions/setup-python@v6
-        with: {python-version: "3.12"}
+        with: {python-version-file: .python-version}
       - run: make bundles ARGS="$GITHUB_REF_NAME"
       - run: make check test dist
       - uses: actions/upload-artifact@v6
@@ -32,8 +32,8 @@ jobs:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
       - uses: actions/setup-go@v6
-        with: {go-version: stable, cache: false}
-      - run: go install github.com/anchore/syft/cmd/syft@v1.44.0
+        with: {go-version: "1.27", cache: false}
+      - run: go install github.com/anchore/syft/cmd/syft@v1.58.0
       - run: make images
       - run: docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
         env: {GH_TOKEN: "${{ github.token }}"}

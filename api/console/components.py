@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
 from operator import attrgetter
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from markupsafe import Markup
 from pydantic import BaseModel
 
-Tone: TypeAlias = Literal["idle", "busy", "good", "warn", "bad", "off", "undone"]
+type Tone = Literal["idle", "busy", "good", "warn", "bad", "off", "undone"]
 
 _STATUSES: dict[Tone, str] = {
     "busy": "queued waiting running in_progress redrive_requested unread new processing syncing snoozed",

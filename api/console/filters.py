@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 
 from pydantic import BaseModel
@@ -20,9 +20,9 @@ from runlane.db.pagination import Page, PageRequest
 MAX_BULK_ROWS: Final = 10_000
 _ANSWERS: Final = {"true": "yes", "false": "no"}
 
-ListRows: TypeAlias = Callable[[Connection, UUID, Any, PageRequest], Awaitable[Page[Any]]]
+type ListRows = Callable[[Connection, UUID, Any, PageRequest], Awaitable[Page[Any]]]
 """A domain function that lists rows. Its third argument is the `filters` property of a query model."""
-CountBy: TypeAlias = Callable[[Connection, UUID, Any, str], Awaitable[dict[str, int]]]
+type CountBy = Callable[[Connection, UUID, Any, str], Awaitable[dict[str, int]]]
 """Likewise, one that counts rows by their values for the filter that its last argument names."""
 
 

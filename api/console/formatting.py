@@ -88,7 +88,7 @@ def is_shown(url: str, path: str, query: Mapping[str, list[str]]) -> bool:
 
 def mark_code(text: object, start: str = "") -> Markup:
     """Escape text, and show what is between backticks as code if it begins with the pattern `start`."""
-    escaped = str(escape(text))  # Given a `Markup`, Python 3.11 would escape the added tags too.
+    escaped = str(escape(text))  # A `Markup` could escape the added tags too.
     return Markup(re.sub(f"`((?:{start})[^`]+)`", r"<code>\1</code>", escaped))  # noqa: S704
 
 

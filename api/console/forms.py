@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import lru_cache
-from typing import Annotated, Any, Final, TypeAlias, TypeVar
+from typing import Annotated, Any, Final
 from uuid import UUID
 
 import pydantic
@@ -20,8 +20,7 @@ from runlane.db.pagination import MAX_LIMIT
 from runlane_sdk._values.validation import describe_problem
 from runlane_sdk.scope import Scope
 
-ModelT = TypeVar("ModelT", bound=BaseModel)
-Values: TypeAlias = Mapping[str, Sequence[str]]
+type Values = Mapping[str, Sequence[str]]
 """Submitted values by field name."""
 
 MAX_UNTYPED_COUNT: Final = 1_000
@@ -171,7 +170,7 @@ def describe_filter(filters: Filters, name: str, selected: Sequence[str]) -> Fie
     return describe(filters.model, replace(field, choices=choices))
 
 
-def parse(model: type[ModelT], values: Values) -> ModelT:
+def parse[ModelT: BaseModel](model: type[ModelT], values: Values) -> ModelT:
     """Convert submitted form or query values to an instance of `model`.
 
     Blank values count as not set, lists may be comma-separated, and times without a zone are UTC.
@@ -199,7 +198,7 @@ def parse(model: type[ModelT], values: Values) -> ModelT:
     return validate(model, data)
 
 
-def validate(model: type[ModelT], data: Mapping[str, object]) -> ModelT:
+def validate[ModelT: BaseModel](model: type[ModelT], data: Mapping[str, object]) -> ModelT:
     """Build a model from user input, or raise `Invalid` with a message for each invalid field."""
     try:
         return model.model_validate(data)

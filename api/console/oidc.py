@@ -79,7 +79,7 @@ async def _connect(settings: Settings) -> AsyncIterator[StarletteOAuth2App]:
             "redirect_uri": f"{settings.browser_url}{CONSOLE_PATH}/sign-in/callback",
             "code_challenge_method": "S256",
             "timeout": TIMEOUT_S,
-            "verify": ssl_context() or True,
+            "verify": ssl_context(),
             "trust_env": settings.oidc_issuer.startswith("https:"),  # Bypass proxies for loopback.
         },
     )

@@ -6,13 +6,14 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import cached_property
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from fastapi import BackgroundTasks, Request, Response
+from pydantic import BaseModel
 from starlette.routing import compile_path
 
 from api.console.components import View
-from api.console.forms import Form, ModelT, Values, parse
+from api.console.forms import Form, Values, parse
 from api.console.project_routes import PERSONAL_ROUTES, PROJECT_ROUTES
 from api.dependencies import Access, PlatformAccess, get_resources
 from api.resources import Resources
@@ -21,11 +22,9 @@ from runlane.registry.inspection.workspace_use import WorkspaceUse, load_use
 from runlane.workspaces.api_keys import Permission, Principal
 from runlane.workspaces.sessions import Session
 
-Deferred: TypeAlias = Callable[[], Awaitable[Response]]
+type Deferred = Callable[[], Awaitable[Response]]
 """A response to build after the request's database connection has been released."""
 
-_PageT = TypeVar("_PageT", bound=Callable[..., Awaitable[View | Response | Deferred]])
-_ActionT = TypeVar("_ActionT", bound=Callable[..., Awaitable[Form]])
 
 NAVIGATION: Final = {
     "Overview": ("/", "/overview/workflows", "/overview/scans", "/progress"),
@@ -94,7 +93,7 @@ class Context:
             return WorkspaceUse(has_scans=True)
         return await load_use(self.access.conn, self.access.workspace_id)
 
-    def query(self, model: type[ModelT]) -> ModelT:
+    def query[ModelT: BaseModel](self, model: type[ModelT]) -> ModelT:
         """Parse the request's query parameters into an instance of `model`.
 
         The console rejects a request that has query parameters unless the page's handler calls this method.
@@ -172,24 +171,26 @@ def _get_section(path: str) -> str:
     return path.removeprefix("/").partition("/")[0]
 
 
-def page(path: str, permission: Permission | None, label: str = "") -> Callable[[_PageT], _PageT]:
+def page[PageT: Callable[..., Awaitable[View | Response | Deferred]]](
+    path: str, permission: Permission | None, label: str = ""
+) -> Callable[[PageT], PageT]:
     """Return a decorator that registers a console page. Its handler takes a `Context` and path parameters."""
 
-    def register(handler: _PageT) -> _PageT:
+    def register(handler: PageT) -> PageT:
         _register(ConsoleRoute(path, permission, label, handler))
         return handler
 
     return register
 
 
-def action(
+def action[ActionT: Callable[..., Awaitable[Form]]](
     path: str,
     permission: Permission | None,
     label: str,
     style: str = "",
     *,
     reauthentication: Reauthentication | None = None,
-) -> Callable[[_ActionT], _ActionT]:
+) -> Callable[[ActionT], ActionT]:
     """Return a decorator that registers a console action, such as cancelling a run.
 
     The decorated function only builds and returns a `Form`. A GET request shows that form, and a POST request
@@ -198,7 +199,7 @@ def action(
     """
     default = Reauthentication.STANDARD if permission is Permission.WORKSPACE_ADMIN else Reauthentication.NONE
 
-    def register(handler: _ActionT) -> _ActionT:
+    def register(handler: ActionT) -> ActionT:
         _register(
             ConsoleRoute(
                 path,

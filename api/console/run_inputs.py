@@ -50,7 +50,9 @@ class RunInputField:
     @property
     def _options(self) -> dict[str, object]:
         """The allowed values by their texts, if they can be listed."""
-        values = list(self.schema.get("enum") or ([True, False] if self._type == "boolean" else []))
+        values: list[Any] = list(
+            self.schema.get("enum") or ([True, False] if self._type == "boolean" else [])
+        )
         if values and self.schema.get("nullable") and (self.is_required or self._has_default):
             values.append(None)
         is_plain = all(isinstance(each, str) and each.strip() and each.isprintable() for each in values)
@@ -97,7 +99,7 @@ class RunInputField:
             return {self.name: text.replace("\r\n", "\n")}  # A browser sends each line break as CRLF.
         try:
             value = json.loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise ValueError(f"Cannot read {text!r:.64}. Expected: {self._describe_format()}") from None
         for _, problem in find_unstorable(value):
             raise ValueError(problem)

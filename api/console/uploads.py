@@ -46,7 +46,7 @@ async def read_upload(request: Request) -> dict[str, list[str]]:
     return values
 
 
-async def _read(path: Path) -> AsyncGenerator[bytes, None]:
+async def _read(path: Path) -> AsyncGenerator[bytes]:
     with path.open("rb") as body:
         while chunk := await asyncio.to_thread(body.read, _CHUNK_BYTES):
             yield chunk

@@ -1,6 +1,6 @@
 """Routes for workflow definitions, and for the releases that deploy them."""
 
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 from uuid import UUID
 
 from fastapi import Path, Query
@@ -34,7 +34,6 @@ from runlane.workspaces.api_keys import Permission
 
 router = create_router("definitions")
 
-RowT = TypeVar("RowT", bound=SavedDefinition | DefinitionVersion | WorkflowSummary)
 DefinitionId = Annotated[UUID, Path(description="The saved definition's id.")]
 
 
@@ -149,7 +148,9 @@ async def discard_held_events(
     return await held_events.discard_held_events(access.conn, access.workspace_id, definition_id, audit)
 
 
-async def _name_scopes(access: Access, row: RowT) -> RowT:
+async def _name_scopes[RowT: SavedDefinition | DefinitionVersion | WorkflowSummary](
+    access: Access, row: RowT
+) -> RowT:
     """Replace the stored IDs in the scopes of a definition's triggers with names."""
     for trigger in cast("list[Any]", row.body.get("on", [])):
         if isinstance(trigger, dict) and "scope" in trigger:

@@ -4,14 +4,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Final, Generic, TypeVar
+from typing import Final
 from uuid import UUID
 
 CHECK_TIMEOUT_S: Final = 10.0
 MAX_CHECK_S: Final = 30.0
 """The limit of a whole check. Compose's S3 server delays uploads for about 20 s after it starts."""
-
-ContextT = TypeVar("ContextT")
 
 
 class CheckLevel(StrEnum):
@@ -73,7 +71,7 @@ class WorkspacesUnhealthy(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class HealthCheck(Generic[ContextT]):
+class HealthCheck[ContextT]:
     name: str
     run: Callable[[ContextT], Awaitable[str]]
     """Describes the healthy state, or raises."""
@@ -83,7 +81,7 @@ class HealthCheck(Generic[ContextT]):
     """For an error other than `Unhealthy`, such as a refused connection."""
 
 
-async def evaluate(checks: Sequence[HealthCheck[ContextT]], context: ContextT) -> list[CheckResult]:
+async def evaluate[ContextT](checks: Sequence[HealthCheck[ContextT]], context: ContextT) -> list[CheckResult]:
     """Run checks concurrently, each after those that it needs, so that one cause fails only one check."""
 
     async def run(check: HealthCheck[ContextT]) -> CheckResult:

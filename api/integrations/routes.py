@@ -260,5 +260,6 @@ def _apply_preset(
     values = {"min_severity": preset.min_severity} | given
     # The request's own conditions may rule out some of the preset's types. That is no error unless it is all.
     conditions: dict[str, Any] = {"scope": scope} | values
-    types = tuple(each for each in preset.types if list_types(EventFilter(**conditions | {"types": (each,)})))
+    conditions.pop("types", None)
+    types = tuple(each for each in preset.types if list_types(EventFilter(**conditions, types=(each,))))
     return values | {"types": body.filter.types or types or preset.types}

@@ -49,7 +49,7 @@ def _parse_since(text: str) -> datetime:
     try:
         moment = datetime.fromisoformat(text)
         return moment.replace(tzinfo=moment.tzinfo or UTC).astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ValueError(f"{text!r} is neither an age such as 7d nor a date such as 2030-01-31.") from None
 
 

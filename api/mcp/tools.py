@@ -6,7 +6,7 @@ fit an agent's context window.
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict, dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 import orjson
@@ -45,8 +45,6 @@ _QUEUED: Final = (
     "The item was queued, not done. Call get_work_item until its status is done or failed. Its dependents "
     "continue automatically."
 )
-
-ArgumentsT = TypeVar("ArgumentsT", bound=BaseModel)
 
 
 class ListItemsArguments(WorkQuery):
@@ -132,7 +130,7 @@ class AgentAccess(Access):
 
 
 @dataclass(frozen=True, slots=True)
-class AgentTool(Generic[ArgumentsT]):
+class AgentTool[ArgumentsT: BaseModel]:
     """An MCP tool with its argument and result types."""
 
     title: str

@@ -59,7 +59,7 @@ async def upload_source(
 async def save(
     access: Access, resources: AppResources, body: NewSource | SourceUpload, file: bytes | None = None
 ) -> Source:
-    source = service.NewSource(**body.model_dump() | {"kind": SourceKind(body.kind)}, file=file)
+    source = service.NewSource(**body.model_dump(exclude={"kind"}), kind=SourceKind(body.kind), file=file)
     if source.secret:
         access.principal.require(Permission.SECRETS_WRITE)
     policy = EgressPolicy.from_settings(

@@ -124,7 +124,7 @@ class FeedHub:
         subscriber = await self._create_subscriber(feed_filter, resume or 0)
         try:
             self.check_capacity(feed_filter)
-        except (Conflict, Unavailable):  # The hub filled up after the route checked it.
+        except Conflict, Unavailable:  # The hub filled up after the route checked it.
             subscriber.close(CloseReason.RECONNECT)
         else:
             self._subscribers.add(subscriber)

@@ -39,7 +39,7 @@ class FeedStream:
     resume: int | None
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
 
-    async def events(self) -> AsyncGenerator[bytes, None]:
+    async def events(self) -> AsyncGenerator[bytes]:
         """Yield the events or notifications for this client, encoded as server-sent events."""
         ends_at = self.loop.time() + MAX_DURATION_S
         async with self.hub.subscribe(self.feed_filter, self.resume) as subscriber:

@@ -36,7 +36,7 @@ class EventStreamResponse(EventSourceResponse):
 
     def __init__(
         self,
-        events: AsyncGenerator[bytes, None],
+        events: AsyncGenerator[bytes],
         is_authorized: Callable[[], Awaitable[bool]],
         *,
         on_timeout: bytes,
@@ -63,8 +63,8 @@ class EventStreamResponse(EventSourceResponse):
 
 
 async def _while_authorized(
-    events: AsyncGenerator[bytes, None], is_authorized: Callable[[], Awaitable[bool]]
-) -> AsyncGenerator[bytes, None]:
+    events: AsyncGenerator[bytes], is_authorized: Callable[[], Awaitable[bool]]
+) -> AsyncGenerator[bytes]:
     checked_at = time.monotonic()
     try:
         async with aclosing(events):

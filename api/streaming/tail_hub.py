@@ -98,7 +98,7 @@ class TailHub:
         subscriber = TailSubscriber(workspace_id)
         try:
             self.check_capacity(workspace_id)
-        except (Conflict, Unavailable):  # The hub filled up after the route checked it.
+        except Conflict, Unavailable:  # The hub filled up after the route checked it.
             subscriber.push(None)
             yield subscriber
             return

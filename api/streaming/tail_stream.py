@@ -46,7 +46,7 @@ class TailStream:
             job = await logs.find_job(conn, self.reader.workspace_id, self.job_id)
         return require_found(job, "job", self.job_id)
 
-    async def events(self) -> AsyncGenerator[bytes, None]:
+    async def events(self) -> AsyncGenerator[bytes]:
         """Yield server-sent events: `state` for job status, `line` per output line, and finally `end`."""
         ends_at = self.loop.time() + MAX_DURATION_S
         async with self.reader.resources.tails.subscribe(self.job_id, self.reader.workspace_id) as subscriber:

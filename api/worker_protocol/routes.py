@@ -8,7 +8,7 @@ bodies themselves instead of through FastAPI.
 from base64 import b64decode
 from collections.abc import AsyncIterator, Awaitable, Mapping
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 from uuid import UUID
 
 import orjson
@@ -57,8 +57,6 @@ HEARTBEAT_S: Final = 5.0
 
 router = APIRouter(prefix="/v1/worker", tags=["worker"], include_in_schema=False)
 
-BodyT = TypeVar("BodyT", bound=BaseModel)
-ResultT = TypeVar("ResultT")
 
 log = structlog.get_logger(__name__)
 
@@ -272,7 +270,7 @@ def _describe_claim(result: claims.ClaimResult, pepper: bytes) -> Mapping[str, o
     return batch
 
 
-async def _unless_failed(part: Awaitable[ResultT]) -> ResultT | None:
+async def _unless_failed[ResultT](part: Awaitable[ResultT]) -> ResultT | None:
     """Await one part of a bulk request and return its result, or None if that part raises an error.
 
     A database outage or a lack of connections fails the whole request instead.
@@ -281,7 +279,7 @@ async def _unless_failed(part: Awaitable[ResultT]) -> ResultT | None:
         return await part
     except RateLimited:
         raise
-    except (RunlaneError, LockNotAvailableError):
+    except RunlaneError, LockNotAvailableError:
         return None
     except Exception as error:
         if is_unavailable(error):
@@ -450,7 +448,7 @@ def _require_worker(request: Request) -> Worker:
     return worker
 
 
-async def _read_body(request: Request, model: type[BodyT]) -> BodyT:
+async def _read_body[BodyT: BaseModel](request: Request, model: type[BodyT]) -> BodyT:
     try:
         return model.model_validate_json(await request.body())
     except ValidationError as error:

@@ -93,7 +93,7 @@ async def _is_reachable(probe: Probe) -> bool:
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S + 1):
             await probe()
-    except (TimeoutError, RPCError, RuntimeError):
+    except TimeoutError, RPCError, RuntimeError:
         return False
     except Exception as error:
         if is_transient(error):

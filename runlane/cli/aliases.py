@@ -43,7 +43,7 @@ _COMMA_OPTIONS: Final = frozenset(
 _MAX_SUGGESTIONS: Final = 3
 
 
-def normalize(root: "Command", args: list[str]) -> list[str]:
+def normalize(root: Command, args: list[str]) -> list[str]:
     """Rewrite a command line in its documented form, such as `hosts --port 80,443` to `host list …`."""
     if args[:1] in (["help"], ["version"]):
         args = [*args[1:], f"--{args[0]}"]
@@ -58,7 +58,7 @@ def normalize(root: "Command", args: list[str]) -> list[str]:
     return [*path, *_split_lists(command, iter(rest))]
 
 
-def suggest(root: "Command", args: list[str]) -> str | None:
+def suggest(root: Command, args: list[str]) -> str | None:
     """Return an error message if `args` name an unknown command.
 
     It suggests deeper commands of that name, or else similar names, or else commands whose help has the word.
@@ -83,7 +83,7 @@ def suggest(root: "Command", args: list[str]) -> str | None:
     return None
 
 
-def _walk(command: "Command", path: str) -> Iterator[tuple[str, "Command"]]:
+def _walk(command: Command, path: str) -> Iterator[tuple[str, Command]]:
     yield path, command
     for name, subcommand in getattr(command, "commands", {}).items():
         yield from _walk(subcommand, f"{path} {name}")
@@ -95,7 +95,7 @@ def _find(word: str, commands: Collection[str]) -> list[str]:
     return next((name.split() for name in forms + synonyms if name.partition(" ")[0] in commands), [])
 
 
-def _split_lists(command: "Command", args: Iterator[str]) -> Iterator[str]:
+def _split_lists(command: Command, args: Iterator[str]) -> Iterator[str]:
     flags = {flag for p in command.params if p.multiple and _COMMA_OPTIONS & {*p.opts} for flag in p.opts}
     for arg in args:
         flag, equals, inline = arg.partition("=")

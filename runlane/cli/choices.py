@@ -21,7 +21,7 @@ def choices(enum: str) -> str:
     return f"<choices {enum}>"
 
 
-def fill_in_choices(command: "Command") -> None:
+def fill_in_choices(command: Command) -> None:
     """Replace the placeholders in the help of a command's parameters."""
     for param in command.params:
         if isinstance(param, TyperArgument | TyperOption) and param.help:

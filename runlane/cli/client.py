@@ -11,7 +11,7 @@ from dataclasses import asdict
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, cast
 from uuid import UUID
 
 from runlane.cli.errors import Cause, CommandError, ExitCode, describe_invalid, exit_code_of_status
@@ -35,7 +35,6 @@ from runlane_sdk.errors import ApiError, NotConfigured
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
-T = TypeVar("T")
 
 __all__ = ["PROFILE_FILE", "ClientProfile", "Json", "Query", "parse_sse", "state_dir"]  # From the SDK.
 
@@ -260,7 +259,7 @@ def _not_found(path: str, value: str, cause: Cause) -> CommandError:
     )
 
 
-def get_field(response: Mapping[str, object], name: str, expected: type[T]) -> T:
+def get_field[T](response: Mapping[str, object], name: str, expected: type[T]) -> T:
     """Return a field of an API response. Raise `CommandError` if the value is not of the expected type."""
     try:
         return cast(
@@ -277,7 +276,7 @@ def as_object(value: object) -> Json:
 
 
 @cache
-def _adapter(expected: Hashable) -> "TypeAdapter[object]":
+def _adapter(expected: Hashable) -> TypeAdapter[object]:
     from pydantic import TypeAdapter
 
     return TypeAdapter(cast("type[object]", expected))

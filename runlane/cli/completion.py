@@ -17,13 +17,13 @@ _SOURCES: Final = {
 """The API list and the field that complete a parameter, by its name."""
 
 
-def add_completion(command: "Command") -> None:
+def add_completion(command: Command) -> None:
     for param in command.params:
         if param.name in _SOURCES:
             param._custom_shell_complete = _complete  # Typer sets it only per declaration.
 
 
-def _complete(_ctx: "Context", param: "Parameter", prefix: str) -> list[str]:
+def _complete(_ctx: Context, param: Parameter, prefix: str) -> list[str]:
     path, field = _SOURCES[str(param.name)]
     search = {"search": prefix} if prefix and field == "value" else None  # Only these lists can be long.
     with suppress(CommandError), open_client() as client:

@@ -35,7 +35,7 @@ def ask_before_scan(state_dir: Path) -> None:
             note("The data loads in the background. `runlane advisory feeds` shows the progress.")
 
 
-async def apply_choice(state_dir: Path, database_url: str, load: bool | None) -> list["FeedStatus"]:
+async def apply_choice(state_dir: Path, database_url: str, load: bool | None) -> list[FeedStatus]:
     """Start or stop the updates of the public feeds, unless `load` is None, and return their state."""
     # Imported here, because most scans do not need the database.
     from runlane.db.connection import open_transaction

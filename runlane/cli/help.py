@@ -149,7 +149,7 @@ _MAX_SUMMARY_LENGTH: Final = 120
 class RootGroup(TyperGroup):
     """The top-level command: lists commands by section and adds examples to every help page."""
 
-    def parse_args(self, ctx: "Context", args: list[str]) -> list[str]:
+    def parse_args(self, ctx: Context, args: list[str]) -> list[str]:
         """Add the usage examples to all help pages, then parse the arguments."""
         # The examples must be added first, because parsing is what prints --help.
         complete_help(self, "")
@@ -160,7 +160,7 @@ class RootGroup(TyperGroup):
             fill_in_choices(_find_command(self, args))
         return super().parse_args(ctx, args)
 
-    def invoke(self, ctx: "Context") -> Any:
+    def invoke(self, ctx: Context) -> Any:
         """Run the subcommand, and add a remedy to its usage errors."""
         try:
             return super().invoke(ctx)
@@ -179,7 +179,7 @@ class RootGroup(TyperGroup):
                 raise UsageError(message, error.ctx) from error
             raise
 
-    def format_commands(self, ctx: "Context", formatter: "HelpFormatter") -> None:
+    def format_commands(self, ctx: Context, formatter: HelpFormatter) -> None:
         """List the commands under their section headings."""
         width = max(map(len, self.commands))
         for title, names in SECTIONS.items():
@@ -189,13 +189,13 @@ class RootGroup(TyperGroup):
                 )
 
 
-def _find_command(command: "Command", args: list[str]) -> "Command":
+def _find_command(command: Command, args: list[str]) -> Command:
     for word in args:
         command = getattr(command, "commands", {}).get(word, command)
     return command
 
 
-def complete_help(command: "Command", prefix: str) -> None:
+def complete_help(command: Command, prefix: str) -> None:
     """Add summaries, examples and shell completion to the command at `prefix` and its subcommands."""
     add_completion(command)
     # An explicit summary is wrapped in command lists instead of being truncated.

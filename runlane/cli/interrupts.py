@@ -3,12 +3,9 @@
 import asyncio
 import signal
 from collections.abc import Coroutine
-from typing import TypeVar
-
-ResultT = TypeVar("ResultT")
 
 
-async def until_interrupted(work: Coroutine[object, object, ResultT]) -> ResultT | None:
+async def until_interrupted[ResultT](work: Coroutine[object, object, ResultT]) -> ResultT | None:
     """Run `work` and return its result, or None if SIGINT or SIGTERM interrupts it.
 
     The first signal cancels `work` and waits for its cleanup. Later signals are ignored, because a second

@@ -10,7 +10,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from runlane.cli.check_files import read_checks
@@ -30,8 +30,6 @@ from runlane.scanning.tools.exclusions import infer_exclusion
 from runlane.scanning.tools.portlists import MalformedPorts, format_ports, parse_ports
 from runlane.scanning.tools.targets import MAX_RUN_ADDRESSES, parse_target
 from runlane.scanning.tools.urls import DEFAULT_PORTS, MalformedUrl, parse_url
-
-_T = TypeVar("_T")
 
 ALL_NETWORKS: Final = ("0.0.0.0/0", "::/0")
 MAX_LIST_BYTES: Final = 4 * 1024 * 1024
@@ -205,8 +203,8 @@ def _split_commas(values: Sequence[str]) -> list[str]:
     return [part.strip() for value in values for part in ([value] if "://" in value else value.split(","))]
 
 
-def _parse_lists(values: Sequence[str], parse: Callable[[str], _T]) -> list[_T]:
-    parsed: list[_T] = []
+def _parse_lists[T](values: Sequence[str], parse: Callable[[str], T]) -> list[T]:
+    parsed: list[T] = []
     for value in values:
         is_list_name = value.lower().endswith(_LIST_SUFFIXES) and not re.match(r"\w[\w-]*[.:][^/]*/", value)
         if not (value == "-" or value.startswith(("@", "/", "./")) or is_list_name or os.path.isfile(value)):

@@ -246,7 +246,7 @@ async def _check_api(settings: Settings) -> str | None:
     proxy = find_proxy(settings.api_url)
     try:
         async with httpx2.AsyncClient(
-            proxy=proxy.url if proxy else None, trust_env=False, verify=ssl_context() or True
+            proxy=proxy.url if proxy else None, trust_env=False, verify=ssl_context()
         ) as http:
             await http.get(f"{settings.api_url.rstrip('/')}/healthz")
     except httpx2.HTTPError as error:

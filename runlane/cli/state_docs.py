@@ -1,7 +1,6 @@
 """The state machine reference page, generated from the transition tables."""
 
 from enum import StrEnum
-from typing import TypeVar
 
 from runlane.core.outcomes import Outcome
 from runlane.core.state_machine import StateMachine
@@ -16,9 +15,6 @@ from runlane.registry.lifecycle.states import (
     decide_transition,
 )
 from runlane.work.states import WORK_ITEMS
-
-StatusT = TypeVar("StatusT", bound=StrEnum)
-VerbT = TypeVar("VerbT", bound=StrEnum)
 
 _DECIDED_ELSEWHERE = frozenset({Outcome.CANCELLED, Outcome.STALE})
 """Outcomes without a transition at finalization: the job is already cancelled, or the result is ignored."""
@@ -50,7 +46,7 @@ def render_states() -> str:
     return "\n\n".join(parts) + "\n"
 
 
-def _render_machine(machine: StateMachine[StatusT, VerbT]) -> str:
+def _render_machine[StatusT: StrEnum, VerbT: StrEnum](machine: StateMachine[StatusT, VerbT]) -> str:
     arrows = [f"    {source} --> {target} : {verb}" for (source, verb), target in machine.transitions.items()]
     ends = [f"    {status} --> [*]" for status in type(machine.initial) if status in machine.terminal]
     diagram = "\n".join(

@@ -212,7 +212,7 @@ async def _show(platform: Platform) -> None:
         await asyncio.sleep(REFRESH_S)
 
 
-def _table(status: Sequence["ProcessStatus"]) -> Table:
+def _table(status: Sequence[ProcessStatus]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
     for heading in ("PROCESS", "STATE", "PID", "RESTARTS"):
         table.add_column(heading)

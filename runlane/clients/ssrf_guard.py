@@ -18,7 +18,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from http.cookiejar import CookieJar, DefaultCookiePolicy
-from typing import Final, TypeAlias
+from typing import Final
 
 import httpcore2
 import httpx2
@@ -34,7 +34,7 @@ from runlane.core.errors import Invalid
 from runlane.core.proxies import Proxy, find_proxy, join_host_port, matches_host
 from runlane_sdk._transport.tls import create_ssl_context, ssl_context
 
-Resolve: TypeAlias = Callable[[str, int], Awaitable[Sequence[str]]]
+type Resolve = Callable[[str, int], Awaitable[Sequence[str]]]
 """A resolver that returns a host's addresses in the order to try them."""
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -77,8 +77,7 @@ def open_client(
 
 def create_tls_context(ca_file: str, *, is_shared: bool) -> ssl.SSLContext:
     """Return a verifying context that also trusts `ca_file`. A shared context must not be changed."""
-    trusted = ssl_context() if is_shared else create_ssl_context()
-    context = httpx2.create_ssl_context(trusted or True, trust_env=False)
+    context = ssl_context() if is_shared else create_ssl_context()
     if ca_file:
         context.load_verify_locations(ca_file)
     return context

@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from itertools import islice
 from ssl import SSLCertVerificationError
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote, urlencode, urlsplit
 from uuid import UUID
 
@@ -61,8 +61,6 @@ _REMEDIES: Final = {
 UPLOAD_EXPIRY = timedelta(minutes=15)
 MAX_OBJECT_BYTES = 128 * 1024 * 1024
 """Maximum object size, twice a tool's output limit. A merge holds the whole object in memory."""
-
-ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +151,7 @@ class _AmbientCredentials(Provider):
     def retrieve(self) -> Credentials:
         try:
             return self._chain.retrieve()
-        except (ValueError, LookupError, OSError, HTTPError):
+        except ValueError, LookupError, OSError, HTTPError:
             # The cause is omitted because its URL can contain a web identity token.
             raise Unavailable(
                 "No S3 credentials were found. Give the process an AWS role, or set RUNLANE_S3_ACCESS_KEY "
@@ -233,7 +231,7 @@ class Storage:
             http_client=_create_pool(self._timeout_s),
         )
 
-    def screenshot_bucket(self) -> "Storage":
+    def screenshot_bucket(self) -> Storage:
         """Return a `Storage` for screenshots that uses the same server and settings as this one."""
         return Storage(self._config, names.SCREENSHOTS_BUCKET)
 
@@ -335,7 +333,7 @@ class Storage:
         ]
 
 
-async def _call(request: Callable[[], ResultT], ignore: Sequence[str] = ()) -> ResultT | None:
+async def _call[ResultT](request: Callable[[], ResultT], ignore: Sequence[str] = ()) -> ResultT | None:
     """Run a blocking client call in a thread. Return None if it fails with an S3 error code in `ignore`."""
     try:
         return await asyncio.to_thread(request)

@@ -54,7 +54,7 @@ async def connect(
     )
 
 
-def open_channel(config: TemporalConfig, options: Sequence[tuple[str, int | str]] = ()) -> "aio.Channel":
+def open_channel(config: TemporalConfig, options: Sequence[tuple[str, int | str]] = ()) -> aio.Channel:
     """Create a gRPC channel for calling Temporal without its SDK.
 
     Each call on the channel must send the headers that `call_metadata` returns.

@@ -10,10 +10,10 @@ Source: IANA IPv4 and IPv6 Special-Purpose Address Registries; RFC 6890, RFC 605
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
-from typing import Final, TypeAlias
+from typing import Final
 
-Address: TypeAlias = IPv4Address | IPv6Address
-Network: TypeAlias = IPv4Network | IPv6Network
+type Address = IPv4Address | IPv6Address
+type Network = IPv4Network | IPv6Network
 
 METADATA: Final[tuple[Network, ...]] = (
     IPv4Network("169.254.0.0/16"),  # link-local, including 169.254.169.254

@@ -5,12 +5,10 @@
 functions report it in their return value.
 """
 
-from typing import ClassVar, TypeVar
-
-ErrorT = TypeVar("ErrorT", bound=BaseException)
+from typing import ClassVar
 
 
-def find_cause(error: BaseException, kind: type[ErrorT]) -> ErrorT | None:
+def find_cause[ErrorT: BaseException](error: BaseException, kind: type[ErrorT]) -> ErrorT | None:
     """Return the first exception of this type in the chain that led to `error`."""
     cause: BaseException | None = error
     while cause is not None and not isinstance(cause, kind):

@@ -3,10 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
-
-CallT = TypeVar("CallT")
-ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,12 +16,12 @@ class GroupLimits:
 
 
 @dataclass(frozen=True, slots=True)
-class _Waiting(Generic[CallT, ResultT]):
+class _Waiting[CallT, ResultT]:
     call: CallT
     result: asyncio.Future[ResultT | None]
 
 
-class Grouper(Generic[CallT, ResultT]):
+class Grouper[CallT, ResultT]:
     """Makes the calls that arrive during one group together, as the next group. They must be idempotent.
 
     `call_many` handles two or more calls, and returns a result for each. For a call that it could not handle

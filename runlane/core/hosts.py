@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator
 from functools import lru_cache
-from ipaddress import IPv4Network, IPv6Network, ip_network
+from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_network
 from typing import Final
 
 import idna
@@ -62,7 +62,7 @@ def normalize_host(text: str) -> str:
     address = parse_address(text.removeprefix("[").removesuffix("]"))
     if address is None:
         return normalize_name(text, underscores=True)
-    mapped = address.version == 6 and address.ipv4_mapped is not None
+    mapped = isinstance(address, IPv6Address) and address.ipv4_mapped is not None
     return str(unwrap(address) if mapped else address)
 
 

@@ -38,7 +38,7 @@ class InvitationToken(BaseModel):
             token = cls.model_validate_json(zlib.decompressobj().decompress(packed, 2 * MAX_CA_LENGTH))
             if token.ca:
                 ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=token.ca)
-        except (TypeError, ValueError, zlib.error, ssl.SSLError):
+        except TypeError, ValueError, zlib.error, ssl.SSLError:
             detail = (
                 f"The invitation is incomplete or damaged. Copy all of it, starting with {_PREFIX}, "
                 "from the output of `runlane worker invite`."

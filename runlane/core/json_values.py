@@ -7,11 +7,11 @@ contains them is rejected (`runlane_sdk._values.json_limits`). Scan tool output 
 
 import math
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from runlane_sdk._values.json_limits import MAX_DEPTH, MAX_KEY_BYTES, UNSTORABLE, fits_int64
 
-JsonValue: TypeAlias = "bool | int | float | str | list[JsonValue] | dict[str, JsonValue] | None"
+type JsonValue = bool | int | float | str | list[JsonValue] | dict[str, JsonValue] | None
 
 MAX_STRING_BYTES: Final = 64 * 1024
 _MAX_INT_BITS: Final = 4096  # str() takes quadratic time and raises above 4,300 digits.

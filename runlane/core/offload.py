@@ -11,13 +11,11 @@ import resource
 import signal
 import sys
 from collections.abc import Callable, Hashable
-from typing import Final, TypeVar
+from typing import Final
 
 from runlane.core.errors import Defect, Refused, Unavailable
 from runlane.core.fair_semaphore import FairSemaphore
 from runlane.core.processes import lower_limit, prefer_own_packages, python_argv
-
-ResultT = TypeVar("ResultT")
 
 MAX_INLINE_CHARS: Final = 4096
 """Redacting or validating this much hostile text takes about 30 ms, and ordinary text far less."""
@@ -34,7 +32,7 @@ class LimitExceeded(Exception):
     """A child process reached a limit. The message completes a sentence, such as "Parsing needs …"."""
 
 
-async def run_in_thread(
+async def run_in_thread[ResultT](
     owner: Hashable, function: Callable[[], ResultT], *, size_chars: int | None = None
 ) -> ResultT:
     """Call a CPU-bound function in a thread. The calls of one owner, such as a workspace, take turns.
@@ -53,7 +51,7 @@ async def run_in_thread(
             raise
 
 
-async def run_in_child(function: Callable[[], ResultT], *, cpu_limit_s: float) -> ResultT:
+async def run_in_child[ResultT](function: Callable[[], ResultT], *, cpu_limit_s: float) -> ResultT:
     """Call a picklable function in a new process that has limited resources and no Runlane settings.
 
     Cancellation kills the process. The caller limits how many run at once.

@@ -13,15 +13,13 @@ import time
 from collections.abc import Callable, Iterator, Sized
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 _IS_LINUX: Final = sys.platform == "linux"
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _MAX_KILL_PASSES: Final = 50
 _EXEC_TIMEOUT_S: Final = 2.0
 _EXEC_POLL_S: Final = 0.001
-
-_Content = TypeVar("_Content", bound=Sized)
 
 
 def resolve_python(python: str | None) -> str:
@@ -72,7 +70,7 @@ def kill_group(pid: int, signum: signal.Signals = signal.SIGKILL) -> bool:
     """Signal the process group led by `pid` and return whether the signal was sent."""
     try:
         os.killpg(pid, signum)
-    except (ProcessLookupError, PermissionError):  # macOS raises the latter if only zombies are left.
+    except ProcessLookupError, PermissionError:  # macOS raises the latter if only zombies are left.
         return False
     return True
 
@@ -86,7 +84,7 @@ def adopt_orphans() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def read_after_exec(pid: int, read: Callable[[], _Content]) -> _Content:
+def read_after_exec[Content: Sized](pid: int, read: Callable[[], Content]) -> Content:
     """Call `read`, which reads a process's command line or environment, and retry if `exec` interfered.
 
     Linux shows both as empty while it loads a program, which continues after `subprocess.Popen` has returned.

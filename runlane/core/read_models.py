@@ -2,12 +2,10 @@
 
 from dataclasses import field, fields
 from functools import cache
-from typing import Any, TypeVar, cast, dataclass_transform
+from typing import Any, cast, dataclass_transform
 
 from pydantic import ConfigDict, TypeAdapter
 from pydantic.dataclasses import dataclass
-
-T = TypeVar("T")
 
 _CONFIG = ConfigDict(json_schema_serialization_defaults_required=True)
 
@@ -23,7 +21,7 @@ def internal() -> Any:
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(described, internal))
-def read_model(cls: type[T]) -> type[T]:
+def read_model[T](cls: type[T]) -> type[T]:
     """Make a frozen, validated dataclass. Its name, docstring and fields are part of the public API."""
     return cast("type[T]", dataclass(cls, frozen=True, slots=True, config=_CONFIG))
 
@@ -45,6 +43,6 @@ def to_json(value: object) -> Any:
     return get_adapter(model).dump_python(value, mode="json")
 
 
-def from_json(model: type[T], data: object) -> T:
+def from_json[T](model: type[T], data: object) -> T:
     """Validate JSON values as a model."""
     return cast("T", get_adapter(cast("type", model)).validate_python(data))

@@ -3,16 +3,12 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Generic, TypeVar
 
 from runlane.core.errors import ImpossibleTransition
 
-StatusT = TypeVar("StatusT", bound=StrEnum)
-VerbT = TypeVar("VerbT", bound=StrEnum)
-
 
 @dataclass(frozen=True, slots=True)
-class StateMachine(Generic[StatusT, VerbT]):
+class StateMachine[StatusT: StrEnum, VerbT: StrEnum]:
     """A transition table that maps a status and an action (`verb`) to the next status."""
 
     name: str

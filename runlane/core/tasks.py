@@ -3,14 +3,13 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 
 from runlane.core.backoff import Backoff, pause
 
 log = structlog.get_logger(__name__)
-ResultT = TypeVar("ResultT")
 
 INITIAL_RETRY_DELAY: Final = timedelta(milliseconds=100)
 MAX_RETRY_DELAY: Final = timedelta(seconds=10)
@@ -22,7 +21,7 @@ class StoppedDuringStartup(Exception):
     """The process was asked to stop before it had started any work."""
 
 
-async def unless_stopped(step: Awaitable[ResultT], stop: asyncio.Event) -> ResultT:
+async def unless_stopped[ResultT](step: Awaitable[ResultT], stop: asyncio.Event) -> ResultT:
     """Await `step`. If `stop` is set before it finishes, cancel it and raise `StoppedDuringStartup`."""
     task, stopped = asyncio.ensure_future(step), asyncio.create_task(stop.wait())
     try:

@@ -21,12 +21,12 @@ class Tracer(Protocol):
     """The backend of this module's functions. `runlane.telemetry.otlp` implements it."""
 
     @property
-    def interceptor(self) -> "TracingInterceptor": ...
+    def interceptor(self) -> TracingInterceptor: ...
     def current_traceparent(self) -> str | None: ...
     def resume(self, traceparent: str | None) -> AbstractContextManager[None]: ...
     def start_span(
         self, name: str, kind: SpanKind, attributes: Attributes
-    ) -> "AbstractContextManager[Span]": ...
+    ) -> AbstractContextManager[Span]: ...
     def record_span(
         self, name: str, started_at: datetime, ended_at: datetime | None, attributes: Attributes
     ) -> None: ...
@@ -45,7 +45,7 @@ def is_enabled() -> bool:
     return _tracer is not None
 
 
-def temporal_interceptors() -> "list[TracingInterceptor]":
+def temporal_interceptors() -> list[TracingInterceptor]:
     """Return the interceptors for a Temporal client. Its workers inherit them."""
     return [] if _tracer is None else [_tracer.interceptor]
 
@@ -64,13 +64,13 @@ def resume_trace(traceparent: str | None) -> AbstractContextManager[None]:
 
 
 @contextmanager
-def start_span(name: str, kind: SpanKind, attributes: Attributes) -> "Iterator[Span | None]":
+def start_span(name: str, kind: SpanKind, attributes: Attributes) -> Iterator[Span | None]:
     """Run the block in a child of the current span. Yields None if tracing is off."""
     with nullcontext() if _tracer is None else _tracer.start_span(name, kind, attributes) as span:
         yield span
 
 
-def mark_failed(span: "Span", error_type: str) -> None:
+def mark_failed(span: Span, error_type: str) -> None:
     """Mark a tracing span as failed. `error_type` must be a constant, never text from an error message."""
     from opentelemetry.trace import StatusCode
 

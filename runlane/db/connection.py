@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 from uuid import UUID
 
 import asyncpg
@@ -14,11 +14,9 @@ from runlane.db.urls import parse_url
 from runlane.db.watchdog import Watchdog, WatchedConnection
 
 if TYPE_CHECKING:
-    Connection: TypeAlias = (
-        asyncpg.Connection[asyncpg.Record] | asyncpg.pool.PoolConnectionProxy[asyncpg.Record]
-    )
-    Pool: TypeAlias = asyncpg.Pool[asyncpg.Record]
-    Record: TypeAlias = asyncpg.Record
+    type Connection = asyncpg.Connection[asyncpg.Record] | asyncpg.pool.PoolConnectionProxy[asyncpg.Record]
+    type Pool = asyncpg.Pool[asyncpg.Record]
+    type Record = asyncpg.Record
 else:
     Connection = asyncpg.Connection
     Pool = asyncpg.Pool
@@ -74,7 +72,7 @@ def connect_options(url: str, name: str, timeout_s: float = CONNECT_TIMEOUT_S) -
 @asynccontextmanager
 async def open_connection(
     url: str, name: str = "runlane", timeout_s: float = CONNECT_TIMEOUT_S
-) -> AsyncIterator["Connection"]:
+) -> AsyncIterator[Connection]:
     """Open one connection for a short task. `timeout_s` limits connecting and each statement."""
     options = connect_options(url, name, timeout_s)
     conn = await asyncpg.connect(**options, command_timeout=timeout_s, statement_cache_size=0)
@@ -84,7 +82,7 @@ async def open_connection(
         await conn.close(timeout=timeout_s)
 
 
-async def is_behind_pooler(conn: "Connection") -> bool:
+async def is_behind_pooler(conn: Connection) -> bool:
     """Return whether the connection goes through a pooler such as PgBouncer.
 
     With a pooler, the process id reported when connecting differs from `pg_backend_pid()`.
@@ -102,7 +100,7 @@ def encode_json(value: object) -> str:
     return orjson.dumps(value, option=orjson.OPT_NON_STR_KEYS).decode()
 
 
-async def register_codecs(connection: "Connection") -> None:
+async def register_codecs(connection: Connection) -> None:
     """Configure a connection to convert between JSON and Python objects."""
     codec: dict[str, Any] = {"encoder": encode_json, "decoder": orjson.loads, "schema": "pg_catalog"}
     await connection.set_type_codec("jsonb", **codec)
@@ -117,7 +115,7 @@ async def open_pool(
     min_size: int = 2,
     planner: Mapping[str, str] | None = None,
     lock_timeout: str | None = None,
-) -> "Pool":
+) -> Pool:
     """Open a pool of up to `size` connections.
 
     `planner` holds query planner settings to apply to each connection. Broken connections are replaced
@@ -138,7 +136,7 @@ async def open_pool(
     if lock_timeout:
         settings["lock_timeout"] = lock_timeout
 
-    async def init(conn: "asyncpg.Connection[Record]") -> None:
+    async def init(conn: asyncpg.Connection[Record]) -> None:
         watched = cast("WatchedConnection", conn)
         watched.watchdog = watchdog
         watchdog.expire_if_read_only(conn)
@@ -148,7 +146,7 @@ async def open_pool(
             await conn.execute(_SET_CONFIG, list(settings), list(settings.values()))
         await register_codecs(conn)
 
-    async def reset(conn: "asyncpg.Connection[Record]") -> None:
+    async def reset(conn: asyncpg.Connection[Record]) -> None:
         # This replaces asyncpg's reset query, since no session state outlives a transaction.
         watchdog.expire_if_read_only(conn)
 
@@ -168,7 +166,7 @@ async def open_transaction(url: str, name: str) -> AsyncIterator[Connection]:
 
 
 @asynccontextmanager
-async def workspace_transaction(pool: "Pool", workspace_id: UUID) -> AsyncIterator["Connection"]:
+async def workspace_transaction(pool: Pool, workspace_id: UUID) -> AsyncIterator[Connection]:
     """Open a transaction that can see only one workspace's rows.
 
     Row-level security enforces this, provided that the pool connects as the API's database role.

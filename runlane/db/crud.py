@@ -12,7 +12,7 @@ from sqlalchemy import Table
 from runlane.core.errors import Conflict, NotFound, Stale
 from runlane.db import locks, query
 from runlane.db.connection import Connection
-from runlane.db.query import Condition, RowT
+from runlane.db.query import Condition
 
 
 def not_found(resource: str, key: object, hint: str = "") -> NotFound:
@@ -21,7 +21,7 @@ def not_found(resource: str, key: object, hint: str = "") -> NotFound:
     return NotFound(detail.rstrip(), code=f"{resource}.not_found")
 
 
-def require_found(row: RowT | None, resource: str, key: object, hint: str = "") -> RowT:
+def require_found[RowT](row: RowT | None, resource: str, key: object, hint: str = "") -> RowT:
     """Return `row`, or raise `not_found` if it is None."""
     if row is None:
         raise not_found(resource, key, hint)

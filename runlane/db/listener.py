@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 import structlog
 
@@ -27,7 +27,7 @@ log = structlog.get_logger(__name__)
 RECONNECT_DELAY: Final = timedelta(seconds=0.5)
 PROBE_INTERVAL_S: Final = 5.0
 
-Handler: TypeAlias = Callable[[str], Awaitable[None] | None]
+type Handler = Callable[[str], Awaitable[None] | None]
 """Handles one payload. Raises ValueError if it is malformed: any database user can send a notification."""
 
 

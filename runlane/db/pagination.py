@@ -5,7 +5,7 @@ import binascii
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final, Generic, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 
 import orjson
@@ -15,7 +15,6 @@ from runlane.core.errors import Invalid
 from runlane.core.read_models import described
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.query import RowT
 
 MAX_LIMIT: Final = 200
 _MAX_CURSOR: Final = 2_000
@@ -41,20 +40,20 @@ class PageRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class Page(Generic[RowT]):
+class Page[RowT]:
     """One page of a list."""
 
     items: list[RowT]
     next: str | None = described("Pass as `after` to get the next page. Null on the last page.")
 
 
-Statement: TypeAlias = Select[Any]
-SortKey: TypeAlias = ColumnElement[Any]
-Orders: TypeAlias = Mapping[str, tuple[SortKey, ...]]
+type Statement = Select[*tuple[Any, ...]]
+type SortKey = ColumnElement[Any]
+type Orders = Mapping[str, tuple[SortKey, ...]]
 """Sort keys by order name. No key may be NULL, and the last must be unique."""
 
 
-async def fetch_page(
+async def fetch_page[RowT](
     conn: Connection,
     statement: Statement,
     orders: Orders,

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import structlog
 
@@ -28,8 +28,6 @@ from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_data_error, is_timeout, is_unavailable
 
 log = structlog.get_logger(__name__)
-UnitT = TypeVar("UnitT")
-ResultT = TypeVar("ResultT")
 
 MAX_ERROR_LENGTH: Final = 500
 FIRST_DELAY: Final = timedelta(seconds=1)
@@ -67,7 +65,7 @@ class UnitOutcome:
 
 
 @dataclass(slots=True)
-class BatchOutcome(Generic[UnitT, ResultT]):
+class BatchOutcome[UnitT, ResultT]:
     results: list[ResultT] = field(default_factory=list)
     """What each successful call of the action returned."""
     errors: list[tuple[UnitT, Exception]] = field(default_factory=list)
@@ -143,7 +141,7 @@ async def isolate(conn: Connection, loop: Loop, unit: object) -> AsyncIterator[U
         outcome.is_parked = True
 
 
-async def isolate_batch(
+async def isolate_batch[UnitT, ResultT](
     conn: Connection,
     loop: Loop,
     units: Sequence[UnitT],
@@ -163,7 +161,7 @@ async def isolate_batch(
     return outcome
 
 
-async def park_failing(
+async def park_failing[UnitT](
     conn: Connection,
     loop: Loop,
     units: Sequence[UnitT],
@@ -194,7 +192,7 @@ async def is_any_due(conn: Connection, loop: Loop, units: Sequence[object]) -> b
     return bool(units and await conn.fetchval(statement, [str(unit) for unit in units]))
 
 
-async def bisect(
+async def bisect[UnitT, ResultT](
     conn: Connection,
     units: Sequence[UnitT],
     action: Callable[[Connection, Sequence[UnitT]], Awaitable[ResultT]],

@@ -15,7 +15,7 @@ from datetime import datetime
 from enum import Enum
 from functools import cache, lru_cache
 from types import NoneType, UnionType
-from typing import Any, Final, TypeAlias, TypeVar, Union, cast, get_args, get_origin, get_type_hints
+from typing import Any, Final, Union, cast, get_args, get_origin, get_type_hints
 
 import orjson
 from sqlalchemy import (
@@ -38,9 +38,8 @@ from sqlalchemy.util import LRUCache
 from runlane.core.errors import Defect
 from runlane.db.connection import Connection, Record
 
-RowT = TypeVar("RowT")
-Query: TypeAlias = ClauseElement | str
-Condition: TypeAlias = ColumnElement[bool]
+type Query = ClauseElement | str
+type Condition = ColumnElement[bool]
 
 CACHE_SIZE: Final = 1_000
 """Compiled statements kept per process. The cache is pruned to this size when it is 50% larger."""
@@ -137,14 +136,14 @@ async def fetch_record(
     return await conn.fetchrow(*to_sql(statement, *args, **params))
 
 
-async def fetch_all(
+async def fetch_all[RowT](
     conn: Connection, statement: Query, row_type: type[RowT], /, *args: object, **params: object
 ) -> list[RowT]:
     """Return every row as an instance of the dataclass `row_type`; see `to_row`."""
     return [to_row(record, row_type) for record in await fetch_records(conn, statement, *args, **params)]
 
 
-async def fetch_optional(
+async def fetch_optional[RowT](
     conn: Connection, statement: Query, row_type: type[RowT], /, *args: object, **params: object
 ) -> RowT | None:
     """Return the only row, or None if there is none.
@@ -158,7 +157,7 @@ async def fetch_optional(
     return rows[0] if rows else None
 
 
-async def fetch_one(
+async def fetch_one[RowT](
     conn: Connection, statement: Query, row_type: type[RowT], /, *args: object, **params: object
 ) -> RowT:
     """Return the only row.
@@ -215,7 +214,7 @@ def columns(table: FromClause, row_type: type, /, **computed: ColumnElement[Any]
     return [*stored, *(expression.label(name) for name, expression in computed.items())]
 
 
-def to_row(record: Record, row_type: type[RowT]) -> RowT:
+def to_row[RowT](record: Record, row_type: type[RowT]) -> RowT:
     """Convert a database row to a dataclass, matching columns to fields by name.
 
     Extra columns are ignored. If a field's type is an enum, tuple, frozenset or pydantic model, the value is

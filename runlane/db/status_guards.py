@@ -1,18 +1,16 @@
 """SQL conditions on status columns."""
 
 from enum import StrEnum
-from typing import TypeVar
 
 from sqlalchemy import FromClause
 
 from runlane.core.state_machine import StateMachine
 from runlane.db.query import Condition, inline
 
-StatusT = TypeVar("StatusT", bound=StrEnum)
-VerbT = TypeVar("VerbT", bound=StrEnum)
 
-
-def source_statuses_sql(machine: StateMachine[StatusT, VerbT], verb: VerbT) -> str:
+def source_statuses_sql[StatusT: StrEnum, VerbT: StrEnum](
+    machine: StateMachine[StatusT, VerbT], verb: VerbT
+) -> str:
     return ", ".join(f"'{status}'" for status in machine.source_statuses(verb))
 
 

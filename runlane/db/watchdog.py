@@ -8,7 +8,7 @@ second case, the watchdog opens a new connection and asks the server whether the
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import asyncpg
 import structlog
@@ -16,7 +16,6 @@ import structlog
 from runlane.db.errors import DRIVER_ERRORS
 
 log = structlog.get_logger(__name__)
-ResultT = TypeVar("ResultT")
 
 CHECK_AFTER_S: Final = 3.0
 """How long a statement may be unanswered before the first check."""
@@ -52,7 +51,7 @@ else:
     _Connection = asyncpg.Connection
 
 
-def is_read_only(conn: "_Connection | asyncpg.pool.PoolConnectionProxy[asyncpg.Record]") -> bool:
+def is_read_only(conn: _Connection | asyncpg.pool.PoolConnectionProxy[asyncpg.Record]) -> bool:
     """Return whether the server last reported the session as read-only. This needs no round trip."""
     reported = conn.get_settings()
     return any(
@@ -87,7 +86,7 @@ class Watchdog:
         await asyncio.sleep(READ_ONLY_LIFETIME_S)
         await self.expire_pool()
 
-    async def watch(self, conn: "WatchedConnection") -> None:
+    async def watch(self, conn: WatchedConnection) -> None:
         """Check periodically that the server is still working on `conn`'s statement, and abort `conn` if not.
 
         The caller cancels this coroutine when the statement returns.
@@ -102,7 +101,7 @@ class Watchdog:
         await self.expire_pool()
         conn.terminate()
 
-    async def _is_dropped(self, conn: "WatchedConnection", *, end_session: bool = False) -> bool:
+    async def _is_dropped(self, conn: WatchedConnection, *, end_session: bool = False) -> bool:
         """Return whether `conn` was silently dropped while it was waiting for the result of a statement.
 
         This asks the server over a new connection. If the server is no longer running the statement, `conn`
@@ -169,7 +168,7 @@ class WatchedConnection(_Connection):
         with suppress(*DRIVER_ERRORS):  # asyncpg aborts the connection after any error.
             await super().close(timeout=CLEANUP_TIMEOUT_S)
 
-    async def _watch(self, statement: Coroutine[None, None, ResultT]) -> ResultT:
+    async def _watch[ResultT](self, statement: Coroutine[None, None, ResultT]) -> ResultT:
         if (watchdog := self.watchdog) is None:
             return await statement
         pending: asyncio.TimerHandle | asyncio.Task[None]

@@ -7,12 +7,12 @@ contradict each other, so neither one's silence nor its additions count.
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from runlane.scanning.catalog import PROBE_NAMES
 from runlane.scanning.tools.products import VAGUE_VERSION, are_different_products
 
-Attributes: TypeAlias = dict[str, Any]
+type Attributes = dict[str, Any]
 """The fields of an asset, service or finding that are compared between runs.
 
 The keys are the field names of the entry's row class in `queries`, or tool IDs.

@@ -16,13 +16,12 @@ from typing import NotRequired, TypedDict, Unpack
 from uuid import UUID
 
 from runlane.bridge.events import EVENT_CATALOG, Actor, Envelope, Leaf, envelope
-from runlane.bridge.events.leaf import PayloadT
 from runlane.bridge.events.payloads import inventory as payloads
-from runlane.bridge.events.payloads.base import FindingSeverity
+from runlane.bridge.events.payloads.base import FindingSeverity, Payload
 from runlane.core import names
 from runlane.db.connection import Record
 from runlane.inventory.findings.lifecycle import CauseKind
-from runlane.inventory.merging.observations import MergeJob, Observation, RecordT
+from runlane.inventory.merging.observations import MergeJob, Observation
 from runlane.scanning.tools.records import Technology
 
 
@@ -118,7 +117,7 @@ def port_closed(row: Record) -> Envelope:
     )
 
 
-def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list[Envelope]:
+def service_seen[RecordT](row: Record, host: str, observed: Observation[RecordT]) -> list[Envelope]:
     """Build the events for the flags `is_new`, `is_back` and `is_expired` of a service's upsert."""
     found = []
     if row["is_new"]:
@@ -275,7 +274,7 @@ def get_finding_fields(row: Record) -> FindingFields:
     )
 
 
-def finding_event(
+def finding_event[PayloadT: Payload](
     leaf: Leaf[PayloadT], payload: PayloadT, row: Record, **attributes: Unpack[EventAttributes]
 ) -> Envelope:
     """Build an event whose subject is the finding in `row`."""

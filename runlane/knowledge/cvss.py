@@ -65,7 +65,7 @@ def base_score(vector: str) -> float | None:
             "UI": {"N": 0.85, "R": 0.62},
         }
         exploitability = 8.22 * math.prod(values[metrics[name]] for name, values in weights.items())
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
     impact = 7.52 * (loss - 0.029) - 3.25 * (loss - 0.02) ** 15 if is_changed else 6.42 * loss
     total = min((impact + exploitability) * (1.08 if is_changed else 1), 10)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID, uuid4
 
 from pydantic import TypeAdapter
@@ -19,7 +19,7 @@ from runlane.core.config import ModelConfig
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found, require_found
-from runlane.db.query import Condition, RowT
+from runlane.db.query import Condition
 from runlane.db.tables import knowledge_artifacts, knowledge_claims, knowledge_settings, work_items
 from runlane.knowledge.model import ClaimStatus
 from runlane.knowledge.operations import Environment
@@ -27,8 +27,6 @@ from runlane.knowledge.pack import Pack, load_pack
 from runlane.work.enqueue import enqueue
 from runlane.work.model import new_item
 from runlane_sdk.kinds import Payload, WorkKind
-
-T = TypeVar("T")
 
 PAGE_SIZE: Final = 200
 """Slots, documents or articles per work item."""
@@ -84,7 +82,7 @@ class Artifact:
     plan_id: UUID | None
     node_id: UUID | None
 
-    def read(self, kind: type[T]) -> T:
+    def read[T](self, kind: type[T]) -> T:
         """Parse the stored JSON `body` into an object of type `kind`."""
         hashable: type = kind
         body: T = _adapter(hashable).validate_python(self.body)
@@ -137,12 +135,12 @@ class Session:
     def owns(self, table: Table) -> Condition:
         return table.c.workspace_id == self.workspace_id
 
-    async def find(self, table: Table, row_type: type[RowT], *conditions: Condition) -> list[RowT]:
+    async def find[RowT](self, table: Table, row_type: type[RowT], *conditions: Condition) -> list[RowT]:
         """Return the matching rows in primary key order."""
         statement = select(*query.columns(table, row_type)).where(self.owns(table), *conditions)
         return await query.fetch_all(self.conn, statement.order_by(*table.primary_key), row_type)
 
-    async def get(
+    async def get[RowT](
         self, table: Table, row_type: type[RowT], resource: str, ref: object, *conditions: Condition
     ) -> RowT:
         """Return a row by ID, or raise `NotFound`."""

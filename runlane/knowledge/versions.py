@@ -207,7 +207,7 @@ class VersionRange:
         return cls.union(scheme, (cls(scheme, tuple(_parse_intervals(part, scheme))) for part in parts))
 
     @classmethod
-    def union(cls, scheme: Scheme, ranges: Iterable["VersionRange"]) -> Self:
+    def union(cls, scheme: Scheme, ranges: Iterable[VersionRange]) -> Self:
         merged: list[tuple[_Bound, _Bound]] = []
         for low, high in sorted(interval for each in ranges for interval in each.intervals):
             if merged and low <= merged[-1][1]:
@@ -221,7 +221,7 @@ class VersionRange:
         """Whether the range has no upper bound."""
         return any(high == _MAX for _, high in self.intervals)
 
-    def __sub__(self, other: "VersionRange") -> "VersionRange":
+    def __sub__(self, other: VersionRange) -> VersionRange:
         rest = self.intervals
         for start, end in other.intervals:
             pieces = [each for low, high in rest for each in ((low, min(high, start)), (max(low, end), high))]

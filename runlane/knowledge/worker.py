@@ -1,7 +1,6 @@
 """Setup of the queue worker, so that it can run operations on behalf of the advisory store's handlers."""
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from runlane.clients import downloads
 from runlane.clients.egress_policy import EgressPolicy
@@ -15,9 +14,6 @@ from runlane.work.functions import CallContext, CommitContext, WorkerFunctions
 from runlane_sdk.effects import Function, Writer
 from runlane_sdk.errors import PermanentError
 
-ArgsT = TypeVar("ArgsT")
-ResultT = TypeVar("ResultT")
-
 
 def register(
     functions: WorkerFunctions, policy: EgressPolicy, model: ModelConfig | None, ca_file: str = ""
@@ -28,7 +24,7 @@ def register(
     certificates for those downloads.
     """
 
-    def reader(
+    def reader[ArgsT, ResultT](
         function: Function[ArgsT, ResultT], run: Callable[[Session, ArgsT], Awaitable[ResultT]]
     ) -> None:
         async def read(call: CallContext, args: ArgsT) -> ResultT:
@@ -37,7 +33,7 @@ def register(
 
         functions.add_function(function, read)
 
-    def writer(declared: Writer[ArgsT], run: Callable[[Session, ArgsT], Awaitable[None]]) -> None:
+    def writer[ArgsT](declared: Writer[ArgsT], run: Callable[[Session, ArgsT], Awaitable[None]]) -> None:
         async def write(tx: CommitContext, args: ArgsT) -> None:
             await run(await write_session(tx.conn, tx.workspace_id, model, tx.item_id), args)
 

@@ -41,7 +41,7 @@ _ALEMBIC_LOCK: Final = threading.Lock()
 """Alembic keeps the current connection in module globals, so concurrent upgrades would mix up databases."""
 
 
-def _config(url: str) -> "Config":
+def _config(url: str) -> Config:
     from alembic.config import Config
 
     config = Config()

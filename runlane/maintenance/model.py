@@ -165,7 +165,7 @@ class SweepCounts:
     cursor: str = ""
     """The position at which the next call should continue, or empty if the part is finished."""
 
-    def __add__(self, other: "SweepCounts") -> "SweepCounts":
+    def __add__(self, other: SweepCounts) -> SweepCounts:
         return SweepCounts(
             self.examined + other.examined,
             self.changed + other.changed,

@@ -149,7 +149,7 @@ async def explain_workflow(
     try:
         async with asyncio.timeout(EXPLAIN_TIMEOUT_S):
             problem = await find_problem(client, run_id)
-    except (RPCError, RuntimeError, TimeoutError):  # A client that has never connected raises RuntimeError.
+    except RPCError, RuntimeError, TimeoutError:  # A client that has never connected raises RuntimeError.
         return "Temporal did not respond, so the run's workflow was not checked. Run `runlane doctor`."
     if problem is MISSING and status is RunStatus.ACCEPTED:  # A core worker has yet to start it.
         problem = WAITING if datetime.now(UTC) - created_at > MAX_TASK_WAIT else None

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import asyncpg
 import structlog
@@ -18,7 +18,6 @@ from runlane.settings import Settings
 from runlane.telemetry import health
 
 log = structlog.get_logger(__name__)
-ResultT = TypeVar("ResultT")
 
 MIN_RETRY_DELAY: Final = timedelta(milliseconds=100)
 MAX_RETRY_DELAY: Final = timedelta(seconds=2)
@@ -37,12 +36,12 @@ async def connect_database(settings: Settings, name: str, planner: Mapping[str, 
     return await retry_forever("postgresql", connect, (OSError, RuntimeError, asyncpg.PostgresError))
 
 
-async def wait_out_outage(step: Callable[[], Awaitable[ResultT]]) -> ResultT:
+async def wait_out_outage[ResultT](step: Callable[[], Awaitable[ResultT]]) -> ResultT:
     """Repeat a step of a process's start until no temporary database error interrupts it."""
     return await retry_forever("postgresql", step, DRIVER_ERRORS, only_if=is_transient)
 
 
-async def retry_forever(
+async def retry_forever[ResultT](
     server: str,
     step: Callable[[], Awaitable[ResultT]],
     errors: tuple[type[Exception], ...],

@@ -6,13 +6,13 @@ Findings are matched by check and place instead of by ID, because a CI machine s
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 from urllib.parse import urlsplit
 
 from runlane.scanning.tools.finding_identity import PER_FOLDER, PER_SITE, find_token_start, identify_path
 from runlane.scanning.tools.records import SEVERITIES
 
-Finding: TypeAlias = Mapping[str, Any]
+type Finding = Mapping[str, Any]
 """An entry of `findings` in a JSON report."""
 
 
@@ -25,13 +25,13 @@ class _Risk:
     """The names in an exposed environment file."""
 
     @classmethod
-    def of(cls, finding: Finding) -> "_Risk":
+    def of(cls, finding: Finding) -> _Risk:
         severity = -SEVERITIES.index(finding["severity"])
         summary = (finding.get("evidence") or "").partition("\n\n")[0]
         variables = frozenset(re.findall(r"(?m)^[\w.-]+(?==\*\*\*$)", summary))
         return cls(severity, finding["is_exploited"], not is_possible(finding), variables)
 
-    def covers(self, other: "_Risk") -> bool:
+    def covers(self, other: _Risk) -> bool:
         return (
             self.severity >= other.severity
             and self.is_exploited >= other.is_exploited

@@ -33,7 +33,7 @@ MEDIA_TYPES: Final = {
 
 
 def render(
-    report: "Report", report_format: Literal[ReportFormat.HTML, ReportFormat.JSON, ReportFormat.SARIF]
+    report: Report, report_format: Literal[ReportFormat.HTML, ReportFormat.JSON, ReportFormat.SARIF]
 ) -> bytes:
     """Return the report as UTF-8. This is CPU-bound, so servers should call it in a thread."""
     match report_format:
@@ -54,7 +54,7 @@ def _render_json(value: object) -> bytes:
     return orjson.dumps(value, default=str, option=options)
 
 
-def _render_html(report: "Report") -> bytes:
+def _render_html(report: Report) -> bytes:
     # Findings that differ only in location and evidence share one section, as do those of one upgrade.
     groups = defaultdict(list)
     for row in report.findings:
@@ -66,7 +66,7 @@ def _render_html(report: "Report") -> bytes:
 
 
 @cache
-def _load_template() -> "Template":
+def _load_template() -> Template:
     import jinja2
 
     from runlane.reports.progress_labels import EXPLANATION, LABELS, format_figures, format_on_time

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, fields, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 from uuid import UUID
 
 from sqlalchemy import select
@@ -53,7 +53,6 @@ FINDING_FIELDS: Final = tuple(
 
 _WHOLE_RUN: Final = frozenset({"run_id", "status", "include_gone"})
 _HOST_FILTERS: Final = _WHOLE_RUN | {"scope", "asset_id"}
-_EntryT = TypeVar("_EntryT", Host, Service, Finding)
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,13 +302,13 @@ async def describe_filters(conn: Connection, workspace_id: UUID, filters: Invent
     }
 
 
-async def _read_all(
+async def _read_all[EntryT: (Host, Service, Finding)](
     conn: Connection,
     workspace_id: UUID,
     filters: InventoryFilter,
-    list_entries: Callable[[Connection, UUID, InventoryFilter, PageRequest], Awaitable[Page[_EntryT]]],
+    list_entries: Callable[[Connection, UUID, InventoryFilter, PageRequest], Awaitable[Page[EntryT]]],
     noun: str,
-) -> list[_EntryT]:
+) -> list[EntryT]:
     limit = MAX_HOSTS if noun == "hosts" else MAX_ENTRIES
     page = await list_entries(conn, workspace_id, filters, PageRequest(limit))
     if page.next is not None:
@@ -321,9 +320,9 @@ async def _read_all(
     return await as_observed(conn, workspace_id, filters.run_id, page.items)
 
 
-async def as_observed(
-    conn: Connection, workspace_id: UUID, run_id: UUID | None, entries: list[_EntryT]
-) -> list[_EntryT]:
+async def as_observed[EntryT: (Host, Service, Finding)](
+    conn: Connection, workspace_id: UUID, run_id: UUID | None, entries: list[EntryT]
+) -> list[EntryT]:
     """Give entries the values that a run saw, if there is one."""
     if run_id is None:
         return entries

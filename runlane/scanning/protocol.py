@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 from pydantic import (
     AliasPath,
@@ -48,9 +48,6 @@ class BatchResult:
     outcome: str = "ended"
     """How the batch ended: `ended`, `released` (the worker shut down) or `cancelled`."""
     staged: int = 0
-
-
-ResponseT = TypeVar("ResponseT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,7 +231,7 @@ class BulkResponse:
 _ADAPTERS: Final[dict[type, TypeAdapter[Any]]] = {}
 
 
-def parse_response(model: type[ResponseT], raw: Mapping[str, object]) -> ResponseT:
+def parse_response[ResponseT](model: type[ResponseT], raw: Mapping[str, object]) -> ResponseT:
     """Validate an API response. Unknown fields are ignored because the API may be one version ahead.
 
     Raises:

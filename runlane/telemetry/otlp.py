@@ -41,7 +41,7 @@ class OtlpTracer:
         self._tracer = self._provider.get_tracer("runlane")
 
     @cached_property
-    def interceptor(self) -> "TracingInterceptor":
+    def interceptor(self) -> TracingInterceptor:
         # An application's worker exports traces too, but does not install Temporal's client.
         from temporalio.contrib.opentelemetry import TracingInterceptor
 

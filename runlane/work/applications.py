@@ -243,7 +243,7 @@ def _still_defines(directory: Path, function: str, name: str) -> bool:
     *module, defined = function.rpartition(":")[2].split(".")
     try:
         source = Path(directory, *module[:-1], f"{module[-1]}.py").read_text()
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return False
     return f"def {defined}(" in source and (f'"{name}"' in source or f"'{name}'" in source)
 

@@ -83,12 +83,12 @@ def distrusting_schemas() -> Iterator[None]:
 class DeclaredType:
     """A type, which is a union of `shapes`. One without any shape accepts every value."""
 
-    def __init__(self, schema: object, root: "DeclaredType | None" = None) -> None:
+    def __init__(self, schema: object, root: DeclaredType | None = None) -> None:
         self._schema: Mapping[str, Any] = schema if isinstance(schema, Mapping) else {}
         self._root = root or self
         self._references: dict[str, DeclaredType] = {}
 
-    def declare(self, schema: object) -> "DeclaredType":
+    def declare(self, schema: object) -> DeclaredType:
         """Return the type of a part of this type's schema."""
         if not (isinstance(schema, Mapping) and "$ref" in schema):
             return DeclaredType(schema, self._root)
@@ -120,7 +120,7 @@ class DeclaredType:
         """The defaults of all models in it, which the digest leaves out."""
         return list(self._list_defaults(set()))
 
-    def _list_defaults(self, seen: set["DeclaredType"]) -> Iterator[dict[str, object]]:
+    def _list_defaults(self, seen: set[DeclaredType]) -> Iterator[dict[str, object]]:
         seen.add(self)
         for shape in self.shapes:
             yield shape.defaults
@@ -134,12 +134,12 @@ class DeclaredType:
         return digest_models(self._schema)
 
     @cached_property
-    def shapes(self) -> list["Shape"]:
+    def shapes(self) -> list[Shape]:
         members = list(self._list_members(set()))
         is_open = any(each is None for each in members)
         return [] if is_open else [each for each in members if each]
 
-    def _list_members(self, seen: set["DeclaredType"]) -> Iterator["Shape | None"]:
+    def _list_members(self, seen: set[DeclaredType]) -> Iterator[Shape | None]:
         """Yield the members of nested unions. None stands for `Any`."""
         if self in seen:
             return
@@ -167,18 +167,18 @@ class DeclaredType:
         return not self.shapes or any(each.has_json_type(None) for each in self.shapes)
 
     @property
-    def element(self) -> "DeclaredType | None":
+    def element(self) -> DeclaredType | None:
         """The type of its elements, or None if it is no list."""
         if not self.shapes:
             return self
         return next((each.element for each in self.shapes if each.has_json_type([])), None)
 
     @property
-    def model(self) -> "Shape":
+    def model(self) -> Shape:
         """Its fields, which are none unless it is a model."""
         return next((each for each in self.shapes if each.name == "model"), Shape({}, self))
 
-    def find_shape(self, value: object) -> "Shape | None":
+    def find_shape(self, value: object) -> Shape | None:
         """Return the member of the union that has written a value, or None if that is not known."""
         if not self.shapes:
             is_number = type(value) in (int, float)
@@ -258,7 +258,7 @@ class Shape:
         key = self._owner.declare({"type": "string", **self._schema["propertyNames"]})
         return key if all(each.json_type == "string" for each in key.shapes) else ANY
 
-    def check_key_type(self, old: "Shape", path: str) -> None:
+    def check_key_type(self, old: Shape, path: str) -> None:
         """Raise `Misfit` if both shapes name the type of their keys, and this one has another."""
         written, wanted = old._schema.get(KEY_TYPE), self._schema.get(KEY_TYPE)
         if written and wanted and written != wanted:

@@ -9,7 +9,7 @@ from uuid import UUID
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, build_audit_event
 from runlane.bridge.events import EVENT_CATALOG, Envelope, Leaf, envelope
-from runlane.bridge.events.leaf import PayloadT
+from runlane.bridge.events.payloads.base import Payload
 from runlane.bridge.events.payloads.work import (
     WorkItemCancelled,
     WorkItemDone,
@@ -102,7 +102,7 @@ def _identify(row: Record) -> dict[str, Any]:
     return {"item_id": row["id"], "kind": row["kind"], "attempt": row["attempt"]}
 
 
-def _event(
+def _event[PayloadT: Payload](
     leaf: Leaf[PayloadT], payload: PayloadT, row: Record, ordinal: int | str, **extra: Any
 ) -> Envelope:
     workspace_id, subject = row["workspace_id"], names.work_item_subject(row["id"])

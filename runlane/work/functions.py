@@ -10,7 +10,7 @@ from uuid import UUID
 
 from runlane.db.connection import Connection, Pool
 from runlane.work.chains import NEW_CHAIN, Chain
-from runlane_sdk.effects import ArgsT, AttemptEffects, FollowUp, FollowUpOptions, Function, ResultT, Writer
+from runlane_sdk.effects import AttemptEffects, FollowUp, FollowUpOptions, Function, Writer
 from runlane_sdk.errors import PermanentError
 from runlane_sdk.kinds import Payload, WorkKind
 
@@ -63,7 +63,7 @@ class WorkerFunctions:
         self._functions: dict[str, Callable[[CallContext, str], Awaitable[str]]] = {}
         self._writers: dict[str, Callable[[CommitContext, str], Awaitable[object]]] = {}
 
-    def add_function(
+    def add_function[ArgsT, ResultT](
         self, function: Function[ArgsT, ResultT], run: Callable[[CallContext, ArgsT], Awaitable[ResultT]]
     ) -> None:
         """Register `run` as the implementation of a function that handlers invoke with `context.call`.
@@ -76,7 +76,7 @@ class WorkerFunctions:
 
         self._functions[function.name] = call
 
-    def add_writer(
+    def add_writer[ArgsT](
         self, writer: Writer[ArgsT], run: Callable[[CommitContext, ArgsT], Awaitable[object]]
     ) -> None:
         """Register the implementation of a database write that handlers request through `context.commit`."""

@@ -6,13 +6,13 @@ Source: work queue specification, "Active Work Kinds" and "Priority".
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Final, TypeAlias
+from typing import Final
 
 from runlane.work import payloads
 from runlane.work.retry_backoff import BASE_DELAY
-from runlane_sdk.kinds import DEFAULT_LEASE, ClaimLane, KindSpec, Payload, PayloadT_co, WorkKind
+from runlane_sdk.kinds import DEFAULT_LEASE, ClaimLane, KindSpec, Payload, WorkKind
 
-AnyKind: TypeAlias = WorkKind[Payload] | KindSpec
+type AnyKind = WorkKind[Payload] | KindSpec
 
 MAX_ATTEMPTS: Final = 3  # Source: work queue specification, "Retry with Exponential Backoff".
 ITEM_TIMEOUT: Final = timedelta(minutes=30)
@@ -43,7 +43,7 @@ class AttemptLimits:
     timeout: timedelta = ITEM_TIMEOUT
     backoff: timedelta = BASE_DELAY
 
-    def for_kind(self, kind: AnyKind) -> "AttemptLimits":
+    def for_kind(self, kind: AnyKind) -> AttemptLimits:
         """Return the limits for a kind of work item, using this object's values where the kind sets none."""
         backoff = self.backoff if kind.backoff is None else kind.backoff
         return AttemptLimits(kind.max_attempts or self.max_attempts, kind.timeout or self.timeout, backoff)
@@ -65,7 +65,7 @@ class ProcessLimits:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _BuiltInKind(WorkKind[PayloadT_co]):
+class _BuiltInKind[PayloadT: Payload](WorkKind[PayloadT]):
     lease: timedelta = DEFAULT_LEASE
 
 

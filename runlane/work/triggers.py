@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -109,9 +109,7 @@ class TaskEvent:
         return {**self.envelope.data, **common}
 
 
-Locator: TypeAlias = Callable[
-    [Connection, UUID, Sequence[EventFilter], Sequence[EventFacts]], Awaitable[None]
-]
+type Locator = Callable[[Connection, UUID, Sequence[EventFilter], Sequence[EventFacts]], Awaitable[None]]
 """Fills in the `scopes` of a workspace's events. The caller supplies it, since the queue knows no hosts."""
 
 
@@ -137,7 +135,7 @@ def _parse_valid_version(spec: str) -> KindSpec | None:
     """Return None for a spec that no honest worker writes, so that it cannot stop other workspaces' tasks."""
     try:
         validate_trigger(version := parse_version(spec))
-    except (ValidationError, Invalid):
+    except ValidationError, Invalid:
         log.warning("work_trigger_invalid", spec=spec[:200])
         return None
     return version

@@ -5,12 +5,12 @@ including future ones. A worker that connects as the system role serves all of t
 """
 
 from collections.abc import Sequence
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from runlane.db.connection import Connection
 
-WorkerScope: TypeAlias = Sequence[UUID] | None
+type WorkerScope = Sequence[UUID] | None
 
 OWN_SCOPE: Final = "(SELECT CASE WHEN row_security_active('work_kinds') THEN runlane_worker_workspaces() END)"
 """SQL for the scope of the connected worker or server process."""

@@ -21,8 +21,8 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import EVENT_CATALOG, Actor, Leaf, envelope
-from runlane.bridge.events.leaf import PayloadT
 from runlane.bridge.events.payloads.administration import ApiKeyCreated, ApiKeyRevoked, ApiKeyRotated
+from runlane.bridge.events.payloads.base import Payload
 from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, Invalid, Unauthenticated
 from runlane.db import query
@@ -504,7 +504,7 @@ async def _check_recipient_limit(conn: Connection, workspace_id: UUID) -> None:
         raise Conflict(detail, code="key.too_many_recipients")
 
 
-async def _emit(
+async def _emit[PayloadT: Payload](
     conn: Connection,
     leaf: Leaf[PayloadT],
     payload: PayloadT,

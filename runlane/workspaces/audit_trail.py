@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import asdict, dataclass, fields
 from datetime import datetime
 from functools import partial
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 from uuid import UUID, uuid4
 
 import orjson
@@ -29,7 +29,7 @@ from runlane.workspaces.issuers import select_names
 _EXPORT_PAGE_SIZE: Final = 1_000
 _ORDERS: Final[Orders] = {"recorded_at": (audit_events.c.audit_id,)}
 
-ExportFormat: TypeAlias = Literal["csv", "ndjson"]
+type ExportFormat = Literal["csv", "ndjson"]
 
 
 @dataclass(frozen=True, slots=True)

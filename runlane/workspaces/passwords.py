@@ -9,7 +9,7 @@ import re
 import unicodedata
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
-from typing import Final, TypeVar
+from typing import Final
 from uuid import UUID, uuid4
 
 from argon2 import PasswordHasher
@@ -28,8 +28,6 @@ from runlane.workspaces.attempts import SUCCEEDED, begin_attempt, fail_attempt
 from runlane.workspaces.issuers import MEMBER_QUOTA
 from runlane.workspaces.members import MemberRow, close_all_sessions
 from runlane.workspaces.sessions import Session, SignIn, record_member_action
-
-ResultT = TypeVar("ResultT")
 
 MIN_LENGTH: Final = 12
 MAX_LENGTH: Final = 256
@@ -163,7 +161,7 @@ def _is_guessable(password: str, name: str, workspace: str) -> bool:
     return is_leaked or zxcvbn(password[:MAX_SCORED_LENGTH], words)["score"] < MIN_SCORE
 
 
-async def _run_limited(purpose: str, function: Callable[[], ResultT]) -> ResultT:
+async def _run_limited[ResultT](purpose: str, function: Callable[[], ResultT]) -> ResultT:
     """Run in a thread, one call per purpose at a time, so that all hashing takes one core and 19 MiB."""
     try:
         async with asyncio.timeout(HASH_WAIT_S):

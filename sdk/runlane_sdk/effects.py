@@ -334,6 +334,7 @@ def _option_errors(options: FollowUpOptions) -> dict[str, str]:
     for name, delay in (("delay", options.delay), ("debounce", options.debounce)):
         if delay is not None and not timedelta(0) <= delay <= MAX_START_DELAY:
             errors[name] = f"The {name} must be from 0 to {MAX_START_DELAY.days} days, not {delay}."
-    if options.release_key not in (False, True, "end"):
-        errors["release_key"] = f"Use True, False or 'end', not {options.release_key!r:.80}."
+    release_key: object = options.release_key  # The caller's code may be untyped.
+    if release_key not in (False, True, "end"):
+        errors["release_key"] = f"Use True, False or 'end', not {release_key!r:.80}."
     return errors

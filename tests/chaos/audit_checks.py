@@ -106,7 +106,7 @@ class Operator:
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, installation: Installation) -> AsyncIterator["Operator"]:
+    async def open(cls, installation: Installation) -> AsyncIterator[Operator]:
         profile = installation.platform.profile
         headers = {"Authorization": f"Bearer {profile.api_key}"}
         async with httpx2.AsyncClient(

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from lanes.runner import SINKS
@@ -77,7 +77,7 @@ SELECT integration_id || ' ' || event_id AS offender FROM deliveries
 GROUP BY integration_id, event_id HAVING count(*) > 1
 """
 
-_Key: TypeAlias = tuple[Hashable, ...]
+type _Key = tuple[Hashable, ...]
 
 
 @dataclass

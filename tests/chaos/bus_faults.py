@@ -58,7 +58,7 @@ class DataLossInjector:
         redis: Redis = Redis.from_url(self._redis_url, protocol=2)
         try:
             return bool(await redis.flushall())
-        except (RedisError, OSError):
+        except RedisError, OSError:
             return False
         finally:
             await redis.aclose()

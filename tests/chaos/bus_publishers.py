@@ -8,7 +8,7 @@ import random
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID, uuid4
 
 from runlane.bridge.bus import outbox
@@ -65,7 +65,7 @@ SELECT workspace_id, id, asset_id, id, fingerprint, first_seen, last_seen FROM f
 RETURNING finding_id
 """
 
-_Jobs: TypeAlias = tuple[Tenant, UUID, list[UUID]]
+type _Jobs = tuple[Tenant, UUID, list[UUID]]
 
 
 class _RollbackError(Exception):
@@ -89,7 +89,7 @@ class Action:
     on_commit: Callable[[], None] = lambda: None
 
 
-Writer: TypeAlias = Callable[[Connection, Action], Awaitable[None]]
+type Writer = Callable[[Connection, Action], Awaitable[None]]
 
 
 class Publisher:

@@ -62,7 +62,7 @@ class Fleet:
     @asynccontextmanager
     async def open(
         cls, installation: Installation, names: Sequence[str], environment: Mapping[str, str]
-    ) -> AsyncIterator["Fleet"]:
+    ) -> AsyncIterator[Fleet]:
         """Start the workers with extra environment variables, and kill them on exit."""
         async with AsyncExitStack() as stack:
             workers = [await _create_worker(installation, name, environment, stack) for name in names]

@@ -4,7 +4,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Final, TypeAlias
+from typing import Final
 
 from runlane.cli.client import Json
 from runlane.cli.lab_scan import target_id
@@ -16,7 +16,7 @@ from tests.e2e.installation import DATABASE_ERRORS, Installation
 HELD_S: Final = (0.5, 5.0)
 """How long a restriction stays in place."""
 
-Action: TypeAlias = Callable[[], Awaitable[None]]
+type Action = Callable[[], Awaitable[None]]
 
 _OPEN_RUN: Final = "SELECT id FROM job_histories WHERE closed_at IS NULL ORDER BY id"
 _ACTED_RUN: Final = "SELECT id FROM job_histories WHERE kind = $1 ORDER BY id DESC LIMIT 5"

@@ -4,9 +4,7 @@ import random
 import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeVar
-
-PickedT = TypeVar("PickedT")
+from typing import Final
 
 MEAN_GAP_S: Final = 4.0
 """With this mean interval, 100 injections and their recovery take about ten minutes."""
@@ -108,5 +106,5 @@ def _accepts_signal(process: str, kind: signal.Signals) -> bool:
     return not (process in _SERVERS and kind is signal.SIGTERM)
 
 
-def _pick(rng: random.Random, weights: Mapping[PickedT, int]) -> PickedT:
+def _pick[PickedT](rng: random.Random, weights: Mapping[PickedT, int]) -> PickedT:
     return rng.choices(list(weights), list(weights.values()))[0]

@@ -54,7 +54,8 @@ class ReleasedFiles:
 
     def record(self, version: str) -> None:
         """List the files that no other version has under this one."""
-        releases = self.read_releases() | {version: {}}
+        releases = self.read_releases()
+        releases[version] = {}
         listed = {name for files in releases.values() for name in files}
         releases[version] = {
             name: each for name, each in self.compute_digests().items() if name not in listed

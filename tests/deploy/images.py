@@ -17,7 +17,7 @@ from tests.support.servers.go_builds import build_httpx, build_temporal, build_t
 from tests.support.servers.sources import temporal_cli
 
 DEBIAN_PACKAGES = "busybox,ca-certificates,libnginx-mod-stream,netbase,nginx,prometheus,tzdata"
-CONDA_PACKAGES = {"python": "python=3.12 pip", "servers": "postgresql=18 valkey-server=9.1 seaweedfs=4.18"}
+CONDA_PACKAGES = {"python": "python=3.14 pip", "servers": "postgresql=18 valkey-server=9.1 seaweedfs=4.18"}
 STAND_INS = Path(__file__).with_name("stand-ins")
 
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from uuid import UUID
 
 import asyncpg
@@ -64,7 +64,6 @@ DATABASE_ERRORS = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.Intern
 _TERMINAL_EVENTS = frozenset(f"job.{status}" for status in JOBS.terminal)
 
 Condition = Callable[[], Awaitable[bool]]
-ProblemT = TypeVar("ProblemT")
 
 
 async def until(condition: Condition, limit_s: float | None, poll_s: float = _POLL_S) -> None:
@@ -79,7 +78,7 @@ async def until(condition: Condition, limit_s: float | None, poll_s: float = _PO
             await asyncio.sleep(poll_s)
 
 
-async def remaining_problems(
+async def remaining_problems[ProblemT](
     find_problems: Callable[[], Awaitable[list[ProblemT]]], limit_s: float
 ) -> list[ProblemT]:
     """Repeat a check until it finds no problems, or return those that remain after `limit_s`.
@@ -112,7 +111,7 @@ class Installation:
     storage: Storage
 
     @asynccontextmanager
-    async def with_lab(self, scenario: str) -> AsyncIterator["Installation"]:
+    async def with_lab(self, scenario: str) -> AsyncIterator[Installation]:
         """Start a second lab, and yield this installation with that lab as the one to scan."""
         base = _lab_base(128)
         async with self.pool.acquire() as conn, conn.transaction():

@@ -1,4 +1,7 @@
-"""Open runs of every kind finish once after an upgrade from 0.3.0, and after a rollback to it."""
+"""Open runs of every kind finish once after an upgrade from 0.3.0, and after a rollback to it.
+
+0.3.0 runs on Python 3.11 with its own dependencies, so the upgrade also changes those.
+"""
 
 import asyncio
 import json
@@ -17,7 +20,14 @@ from runlane.local.embedded.urls import running_environment
 from runlane.maintenance.migrate import get_revision, head
 from runlane.maintenance.upgrade_check import PREVIOUS_REVISION, PREVIOUS_VERSION
 from tests.e2e.installation_client import LIMIT_S
-from tests.e2e.versions import Version, install_release, read_commands, run_up, start_paused_scan
+from tests.e2e.versions import (
+    Version,
+    find_oldest_python,
+    install_release,
+    read_commands,
+    run_up,
+    start_paused_scan,
+)
 from tests.support.scanner.probe_servers import Reply, Request, WebServer, page, serve_http
 from tests.support.waiting import until
 
@@ -363,7 +373,7 @@ async def read_revision(version: Version) -> str | None:
 @pytest.mark.timeout(1200)
 async def test_open_runs_finish_once_after_the_upgrade_and_after_a_rollback(tmp_path: Path) -> None:
     folder = tmp_path / "state"
-    install_release(tmp_path / "release", PREVIOUS_VERSION, RELEASE_COMMIT)
+    install_release(tmp_path / "release", PREVIOUS_VERSION, RELEASE_COMMIT, find_oldest_python())
     old_python = str(tmp_path / "release/bin/python")
     (tmp_path / "shop.py").write_text(APPLICATION)
     settings = {"RUNLANE_WORK_APP_DIR": str(tmp_path), "RUNLANE_WORK_APPS": "shop"}
@@ -420,7 +430,7 @@ _WORKER_CAN_READ = "SELECT has_column_privilege('runlane_worker', $1::text, $2::
 @pytest.mark.timeout(600)
 async def test_all_workspaces_are_still_served_and_commit_keeps_its_grants(tmp_path: Path) -> None:
     folder = tmp_path / "state"
-    install_release(tmp_path / "release", PREVIOUS_VERSION, RELEASE_COMMIT)
+    install_release(tmp_path / "release", PREVIOUS_VERSION, RELEASE_COMMIT, find_oldest_python())
     (tmp_path / "shop.py").write_text(TENANT_APPLICATION)
     settings = {"RUNLANE_WORK_APP_DIR": str(tmp_path), "RUNLANE_WORK_APPS": "shop"}
     async with run_up(folder, str(tmp_path / "release/bin/python"), **settings) as old:

@@ -16,6 +16,7 @@ from uuid import UUID
 import pytest
 from temporalio.client import Client as Temporal
 
+from deploy.dist import UV
 from runlane.cli.client import PROFILE_FILE, ApiClient, ClientProfile, read_profile
 from runlane.cli.packages import PACKAGES
 from runlane.core import names
@@ -49,12 +50,30 @@ def create_environment(folder: Path) -> Path:
     return packages
 
 
-def install_release(folder: Path, version: str, commit: str) -> Path:
-    """Install the release and its test tasks in a new virtual environment. Return its `site-packages`."""
+def find_oldest_python() -> str:
+    """Return the oldest Python that the SDK and 0.3.0 support, or skip the test if it is not installed."""
+    found = subprocess.run([UV, "python", "find", "--no-project", "3.11"], capture_output=True, text=True)
+    return found.stdout.strip() or pytest.skip("Python 3.11 is not installed.")
+
+
+def install_packages(folder: Path, python: str, *requirements: str) -> Path:
+    """Create a virtual environment with packages from the index. Return its `site-packages`."""
+    subprocess.check_call([UV, "venv", "--quiet", "--allow-existing", "--python", python, folder])
+    options = ("--quiet", "--system-certs", "--compile-bytecode", "--python", folder / "bin/python")
+    subprocess.check_call([UV, "pip", "install", *options, *requirements])
+    (packages,) = folder.glob("lib/*/site-packages")
+    return packages
+
+
+def install_release(folder: Path, version: str, commit: str, python: str) -> None:
+    """Install the release, with its own locked dependencies and test tasks, in a new virtual environment."""
     git = ("git", "-C", str(ROOT))
     if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", commit]):
         pytest.skip(f"This clone lacks {version}, commit {commit[:8]}. Run `git fetch --unshallow`.")
-    packages = create_environment(folder)
+    folder.mkdir(exist_ok=True)
+    lock = folder / "requirements.txt"
+    lock.write_bytes(subprocess.check_output([*git, "show", f"{commit}:requirements.lock"]))
+    packages = install_packages(folder, python, "--requirements", str(lock))
     archive = folder / "release.zip"
     paths = ("runlane", *PACKAGES, "sdk", "tests")
     subprocess.check_call([*git, "archive", "--output", str(archive), commit, *paths])
@@ -63,7 +82,6 @@ def install_release(folder: Path, version: str, commit: str) -> Path:
     distribution = packages / f"runlane-{version}.dist-info"
     distribution.mkdir()
     (distribution / "METADATA").write_text(f"Name: runlane\nVersion: {version}\n")
-    return packages
 
 
 @dataclass

@@ -227,7 +227,7 @@ class DatabaseRecycler:
         self._discard_pool()
         return []
 
-    async def _connection(self) -> "asyncpg.Connection[asyncpg.Record]":
+    async def _connection(self) -> asyncpg.Connection[asyncpg.Record]:
         """Return a superuser session without triggers. It stays open to keep its caches warm."""
         if self._conn is None or self._conn.is_closed():
             assert self._stack.database_admin is not None

@@ -5,7 +5,6 @@ an event or an optional field is not. Source: event bridge specification, "The c
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TypeAlias
 
 from pydantic import JsonValue
 
@@ -14,10 +13,10 @@ from runlane.bridge.events.payloads.base import Payload
 from runlane.bridge.events.schemas import payload_schema
 from runlane.core.errors import Defect
 
-FieldShape: TypeAlias = Mapping[str, JsonValue]
+type FieldShape = Mapping[str, JsonValue]
 """A field's `schema`, without annotations, and its `required` flag."""
 
-PayloadShapes: TypeAlias = Mapping[str, Mapping[str, FieldShape]]
+type PayloadShapes = Mapping[str, Mapping[str, FieldShape]]
 """Field shapes by event type and field name."""
 
 _ANNOTATIONS = ("title", "description", "default")

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 from uuid import UUID
 
 import pytest
@@ -14,8 +14,7 @@ from runlane.bridge.bus.outbox_rows import NewRow
 from runlane.db.connection import Connection, Pool
 from tests.support.waiting import until
 
-T = TypeVar("T")
-Operation = Callable[[Connection], Awaitable[T]]
+type Operation[T] = Callable[[Connection], Awaitable[T]]
 
 
 class Crash(Exception):
@@ -23,14 +22,14 @@ class Crash(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Race(Generic[T]):
+class Race[T]:
     """The result of the second of two overlapping transactions, and whether it waited for the first."""
 
     result: T
     has_waited: bool
 
 
-async def commit(pool: Pool, operation: Operation[T]) -> T:
+async def commit[T](pool: Pool, operation: Operation[T]) -> T:
     async with pool.acquire() as conn, conn.transaction():
         return await operation(conn)
 
@@ -39,7 +38,7 @@ def sql(statement: str) -> Operation[str]:
     return lambda conn: conn.execute(statement)
 
 
-async def race(pool: Pool, first: Operation[Any], second: Operation[T]) -> Race[T]:
+async def race[T](pool: Pool, first: Operation[Any], second: Operation[T]) -> Race[T]:
     """Run `second` while `first` is uncommitted. Commit `first` once `second` has ended or waits for it."""
     is_blocking = (
         "SELECT true FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"

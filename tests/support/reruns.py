@@ -76,7 +76,7 @@ class Reruns:
             (self._final if _BROKEN in report.user_properties else self._failed).add(report.nodeid)
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
-    def pytest_sessionfinish(self, session: pytest.Session) -> Generator[None, None, None]:
+    def pytest_sessionfinish(self, session: pytest.Session) -> Generator[None]:
         yield
         # With --maxfail, the remaining tests have not run.
         if session.exitstatus != pytest.ExitCode.TESTS_FAILED or session.config.getoption("maxfail"):

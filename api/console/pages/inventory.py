@@ -373,7 +373,8 @@ async def show_address(context: Context, address: str) -> View:
         return Link(f"{others[service.id]:,} more", path) if others[service.id] else None
 
     def omit_software(service: Service) -> Service:
-        return Service(**get_values(service) | dict.fromkeys(_IDENTIFICATION) | {"technologies": []})
+        blanks: dict[str, Any] = dict.fromkeys(_IDENTIFICATION) | {"technologies": []}
+        return Service(**get_values(service) | blanks)
 
     shown = [each.service if each.is_identified else omit_software(each.service) for each in ports]
     # The findings of one name would seem to be those of the whole port.

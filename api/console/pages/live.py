@@ -42,7 +42,7 @@ async def stream_output(context: Context, job_id: UUID) -> Deferred:
     return respond
 
 
-async def _signal_changes(hub: FeedHub, workspace_id: UUID) -> AsyncGenerator[bytes, None]:
+async def _signal_changes(hub: FeedHub, workspace_id: UUID) -> AsyncGenerator[bytes]:
     """Yield server-sent events that tell a console page when to refresh.
 
     `changed` means that something has happened in the workspace. `idle` is a keepalive. `busy` means that too
@@ -63,7 +63,7 @@ async def _signal_changes(hub: FeedHub, workspace_id: UUID) -> AsyncGenerator[by
             yield format_sse_event(data_str="changed")
 
 
-def _respond(request: Request, events: AsyncGenerator[bytes, None]) -> Response:
+def _respond(request: Request, events: AsyncGenerator[bytes]) -> Response:
     async def is_signed_in() -> bool:
         # A change of permissions also ends the stream and makes the page reload.
         return bool(await cookies.load_session(request) == request.state.session)

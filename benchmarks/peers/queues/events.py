@@ -30,7 +30,7 @@ UPDATE consumed SET events = events + (SELECT count(*) FROM new)
 """
 
 
-async def relay(conn: "asyncpg.Connection[asyncpg.Record]", redis: Redis) -> None:
+async def relay(conn: asyncpg.Connection[asyncpg.Record], redis: Redis) -> None:
     """Publish each event at least once: its row is deleted only if Redis has accepted it."""
     await conn.execute("SET enable_seqscan = off")  # The outbox starts empty and has no statistics.
     report_ready()
@@ -44,7 +44,7 @@ async def relay(conn: "asyncpg.Connection[asyncpg.Record]", redis: Redis) -> Non
             await asyncio.sleep(IDLE_POLL_S)
 
 
-async def consume(conn: "asyncpg.Connection[asyncpg.Record]", redis: Redis) -> None:
+async def consume(conn: asyncpg.Connection[asyncpg.Record], redis: Redis) -> None:
     """Count each event exactly once."""
     await redis.flushdb()
     await redis.xgroup_create(STREAM, GROUP, mkstream=True)

@@ -16,7 +16,7 @@ DEQUEUE_TIMEOUT: Final = timedelta(seconds=1)
 
 
 class Producer:
-    def __init__(self, conn: "asyncpg.Connection[asyncpg.Record]") -> None:
+    def __init__(self, conn: asyncpg.Connection[asyncpg.Record]) -> None:
         self._conn = conn
         self.queries = Queries(AsyncpgDriver(conn))
 

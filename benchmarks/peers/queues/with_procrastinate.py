@@ -27,7 +27,7 @@ async def open_app() -> Any:
 
 
 class Producer:
-    def __init__(self, app: Any, conn: "asyncpg.Connection[asyncpg.Record]") -> None:
+    def __init__(self, app: Any, conn: asyncpg.Connection[asyncpg.Record]) -> None:
         self._task = app.configure_task("job")
         self._conn = conn
 

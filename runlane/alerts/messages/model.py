@@ -8,11 +8,9 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from string import Formatter
-from typing import Final, Self
+from typing import Final, Self, TypedDict
 from urllib.parse import urlencode
 from uuid import UUID
-
-from typing_extensions import TypedDict
 
 from runlane.bridge.events import Envelope, Severity
 from runlane.bridge.events.digests import get_severity

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 from uuid import UUID
 
 from runlane.bridge.events import EVENT_CATALOG, EVENT_POLICY, BusEvent, Lane, Severity, is_subscribed
@@ -42,7 +42,7 @@ PERSONAL_TYPES: Final = frozenset(
 TEAM_TYPES: Final = ("asset.*", "vulnerability.*", "project.summarized")
 """The events that a member who is limited to projects gets, if they are about these projects."""
 
-Topic: TypeAlias = Literal["workflows", "scans"]
+type Topic = Literal["workflows", "scans"]
 
 TOPIC_PREFIXES: Final[Mapping[Topic, tuple[str, ...]]] = {
     "workflows": ("work_item.", "application."),

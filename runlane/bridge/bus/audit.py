@@ -188,7 +188,7 @@ class AuditContext:
         return asdict(replace(self, actor=actor, reason=self.clean_reason))
 
     @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> "AuditContext":
+    def from_json(cls, stored: Mapping[str, Any]) -> AuditContext:
         return cls(**{**stored, "actor": stored["actor"] and Actor(**stored["actor"])})
 
 

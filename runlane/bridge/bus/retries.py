@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import structlog
 from redis.asyncio import Redis
@@ -21,7 +21,6 @@ from runlane.core import names
 
 log = structlog.get_logger(__name__)
 
-ResultT = TypeVar("ResultT")
 
 RETENTION: Final = timedelta(days=7)
 """Lifetime of the hash after the latest failure. It matches the stream's retention."""
@@ -133,7 +132,7 @@ class FailureTracker:
     async def _values(self, fields: Sequence[str]) -> list[bytes | None]:
         return await cast("Awaitable[list[bytes | None]]", self._redis.hmget(self._key, fields))
 
-    async def _call_or_reset(self, call: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    async def _call_or_reset[ResultT](self, call: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Run a Redis call on the stored failure counts. If they are corrupt, delete them and retry once."""
         try:
             return await call()

@@ -7,12 +7,13 @@ left to the caller.
 import asyncio
 import math
 import re
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import chain
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 from uuid import UUID
 
 import hiredis
@@ -58,7 +59,7 @@ MIN_TRANSACTION_EVENTS: Final = 20
 MIN_SERVER_VERSION: Final = (7, 0)
 _TRANSIENT_ERROR: Final = re.compile(r"\b(?:BUSY|MISCONF|NOREPLICAS|UNKILLABLE)\b")
 _CORRUPT_STREAM_ERROR: Final = re.compile("WRONGTYPE|exhausted the last possible ID")
-Fields: TypeAlias = Mapping[bytes, bytes]
+type Fields = Mapping[bytes, bytes]
 
 _PUBLISH: Final = """
 local stream, base, cap, ttl_ms = KEYS[1], tonumber(ARGV[1]), ARGV[2], ARGV[3]
@@ -212,7 +213,9 @@ def connect(url: str, *, block_s: float = 0.0) -> Redis:
     For blocking reads, set `block_s` to the longest wait in seconds. The socket timeout is extended by that
     much.
     """
-    tls: dict[str, Any] = {"ssl_ca_certs": ca_file()} if url.startswith("rediss://") else {}
+    tls: dict[str, Any] = {}
+    if url.startswith("rediss://"):  # redis-py takes no context, so this repeats `create_ssl_context`.
+        tls = {"ssl_ca_certs": ca_file(), "ssl_exclude_verify_flags": [ssl.VERIFY_X509_STRICT]}
     return Redis.from_url(
         url,
         protocol=2,

@@ -8,7 +8,8 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from runlane.bridge.events.catalog import require_publishable
-from runlane.bridge.events.leaf import Leaf, PayloadT
+from runlane.bridge.events.leaf import Leaf
+from runlane.bridge.events.payloads.base import Payload
 from runlane.core import names
 from runlane.core.errors import Defect
 from runlane.core.redaction.event_data import RedactionStage, scrub_data
@@ -52,7 +53,7 @@ class Actor:
     issuers: str = ""
 
 
-def envelope(
+def envelope[PayloadT: Payload](
     leaf: Leaf[PayloadT],
     payload: PayloadT,
     *,

@@ -7,8 +7,6 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 from runlane.bridge.events.payloads.base import Payload
 from runlane.bridge.events.policy import EventPolicy, Severity
 
-PayloadT = TypeVar("PayloadT", bound=Payload)
-
 EVENT_NAME_PATTERN: Final = re.compile(r"[a-z_]+(?:\.[a-z_]+){1,2}")
 """Grammar of event names (full match)."""
 
@@ -25,12 +23,17 @@ class Branch:
             raise AttributeError(f"Cannot set '{name}': the event catalog is read-only.")
 
 
+# Declared explicitly, because a type parameter would be inferred as covariant. A type checker would then
+# accept any payload for any event type.
+_InvariantT = TypeVar("_InvariantT", bound=Payload)
+
+
 @dataclass(frozen=True, slots=True)
-class Leaf(Generic[PayloadT]):
+class Leaf(Generic[_InvariantT]):  # noqa: UP046
     """The definition of one event type, such as `job.created`. It is a leaf in the tree of event types."""
 
     name: str
-    payload: type[PayloadT]
+    payload: type[_InvariantT]
     policy: EventPolicy
     producer: str  # The module that publishes the event.
     is_outbound: bool = False  # Integrations without an event filter receive it.
@@ -40,7 +43,7 @@ class Leaf(Generic[PayloadT]):
 class _LeafFactory:
     persist: bool
 
-    def __call__(
+    def __call__[PayloadT: Payload](
         self,
         name: str,
         payload: type[PayloadT],

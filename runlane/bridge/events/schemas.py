@@ -4,7 +4,7 @@ The schemas allow additional properties, so adding an optional field does not br
 """
 
 import json
-from typing import Final, TypeAlias
+from typing import Final
 
 from pydantic import JsonValue
 
@@ -14,7 +14,7 @@ from runlane.bridge.events.payloads.base import EVENT_SCHEMA_VERSION, Payload
 from runlane.bridge.events.policy import Lane, is_subscribed
 from runlane.core import names
 
-Document: TypeAlias = dict[str, JsonValue]
+type Document = dict[str, JsonValue]
 
 DIALECT: Final = "https://json-schema.org/draft/2020-12/schema"
 _COMMENT: Final = "from `runlane/bridge/events/catalog.py` by `runlane admin docs`. Do not edit"

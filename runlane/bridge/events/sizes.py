@@ -1,7 +1,7 @@
 """The size limit of event data, and truncation of request payloads that exceed it."""
 
 from collections.abc import Mapping
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import orjson
 from pydantic import JsonValue
@@ -15,8 +15,6 @@ MAX_DATA_BYTES: Final = 262_144
 _RESERVED_BYTES: Final = 16_384
 """Space reserved for the list of redacted fields."""
 
-RequestT = TypeVar("RequestT", bound=RequestPayload)
-
 
 def is_too_large(text: str) -> bool:
     # A character takes at most four bytes, so most texts need not be encoded.
@@ -25,7 +23,7 @@ def is_too_large(text: str) -> bool:
     )
 
 
-def truncate_payload(payload: RequestT) -> RequestT:
+def truncate_payload[RequestT: RequestPayload](payload: RequestT) -> RequestT:
     """Shrink an event payload that records an API request, if the payload exceeds the size limit.
 
     The largest values in `changes` and `metadata` are replaced by their sizes, as `{"bytes": n}`. If that is

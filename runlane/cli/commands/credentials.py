@@ -123,7 +123,7 @@ def list_credentials(as_json: JsonFlag = False) -> None:
     from runlane.db.connection import open_transaction
     from runlane.work import credentials
 
-    async def load(settings: "Settings") -> list[dict[str, object]]:
+    async def load(settings: Settings) -> list[dict[str, object]]:
         await require_database(settings, "database_url")
         async with open_transaction(settings.database_url, "runlane-cli") as conn:
             existing = await credentials.list_workspaces(conn)
@@ -145,9 +145,7 @@ def list_credentials(as_json: JsonFlag = False) -> None:
     print_items(asyncio.run(load(load_settings())), _COLUMNS, as_json=as_json)
 
 
-async def change(
-    settings: "Settings", operation: "Callable[[Connection], Awaitable[Credential]]"
-) -> "Credential":
+async def change(settings: Settings, operation: Callable[[Connection], Awaitable[Credential]]) -> Credential:
     """Change a credential, and then its role."""
     from runlane.cli.startup import require_database
     from runlane.db.connection import open_transaction
@@ -160,7 +158,7 @@ async def change(
     return credential
 
 
-async def sync_roles(settings: "Settings", only: str | None = None) -> None:
+async def sync_roles(settings: Settings, only: str | None = None) -> None:
     """Give the role of each credential, or of only one, the state that is stored for it."""
     from runlane.db.connection import COMMAND_TIMEOUT_S, open_connection
     from runlane.work import credentials
@@ -173,7 +171,7 @@ async def sync_roles(settings: "Settings", only: str | None = None) -> None:
             await credentials.sync_role(owner, system, name)
 
 
-def _print_url(settings: "Settings", name: str, password: str, *, as_json: bool) -> None:
+def _print_url(settings: Settings, name: str, password: str, *, as_json: bool) -> None:
     from runlane.work.credentials import build_url
 
     url = build_url(settings.database_system_url, name, password)

@@ -10,7 +10,7 @@ from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final
 from uuid import UUID
 
 import typer
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 key_app = typer.Typer(no_args_is_help=True, help="Create, rotate and revoke API keys.")
 workspace_app = typer.Typer(no_args_is_help=True, help="Create, configure and delete workspaces (tenants).")
 
-ResultT = TypeVar("ResultT")
 KEY_COLUMNS: Final = (
     Column("ID", "id"), Column("WORKSPACE", "workspace"), Column("NAME", "name"),
     Column("PERMISSIONS", "permissions"), Column("NETWORK", "network"), Column("ISSUED BY", "issued_by"),
@@ -88,7 +87,7 @@ def create_key(
     pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
     expires_at = datetime.now(UTC) + timedelta(days=days) if days else None
 
-    async def operation(conn: "Connection") -> api_keys.CreatedKey:
+    async def operation(conn: Connection) -> api_keys.CreatedKey:
         workspace_id = None if platform else await workspace_service.find_workspace(conn, workspace)
         network_id = None
         if network is not None and workspace_id is not None:
@@ -127,7 +126,7 @@ def create_worker_invitation(workspace: str, body: Json) -> dict[str, Any]:
     settings = load_settings()
     pepper = check_pepper(settings.key_pepper.get_secret_value())
 
-    async def operation(conn: "Connection") -> WorkerInvitation:
+    async def operation(conn: Connection) -> WorkerInvitation:
         workspace_id = await find_workspace(conn, workspace)
         return await invite_worker(conn, workspace_id, request, settings.public_endpoints, pepper)
 
@@ -145,7 +144,7 @@ def create_workspace(
 
     settings = load_settings()
 
-    async def operation(conn: "Connection") -> str:
+    async def operation(conn: Connection) -> str:
         return str(await workspace_service.create_workspace(conn, name, allow or ()))
 
     workspace_id = asyncio.run(in_transaction(settings, operation))
@@ -219,7 +218,7 @@ def update_workspace(
     pem = read_authority_files(authorities or ())
     changes = workspace_service.WorkspacePolicy(allow_shared, shared_share, max_open_runs, max_open_workflows)
 
-    async def change(conn: "Connection") -> list[workspace_service.WorkspaceRow]:
+    async def change(conn: Connection) -> list[workspace_service.WorkspaceRow]:
         workspace_id = await workspace_service.find_workspace(conn, name)
         await workspace_service.disallow_networks(conn, workspace_id, disallow or ())
         await workspace_service.allow_networks(conn, workspace_id, allow or ())
@@ -270,7 +269,7 @@ def delete_workspace(
             raise CommandError(f"This would delete all data of {name!r}. Confirm with --yes.", ExitCode.USAGE)
         typer.confirm(f"Delete workspace {name!r} and all its data?", abort=True, err=True)
 
-    async def operation(conn: "Connection") -> workspace_service.WorkspaceRow:
+    async def operation(conn: Connection) -> workspace_service.WorkspaceRow:
         workspace_id = await workspace_service.find_workspace(conn, name)
         return await workspace_service.delete_workspace(conn, workspace_id, AuditContext(reason=reason))
 
@@ -307,7 +306,7 @@ def sign_in(
 
 
 async def create_sign_in_link(
-    settings: "Settings",
+    settings: Settings,
     workspace: str,
     subject: str,
     group: str | None,
@@ -322,7 +321,7 @@ async def create_sign_in_link(
     from runlane.workspaces import api_keys, members, second_factors, sessions
     from runlane.workspaces import service as workspace_service
 
-    async def operation(conn: "Connection") -> str:
+    async def operation(conn: Connection) -> str:
         pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
         workspace_id = await workspace_service.find_workspace(conn, workspace)
         if group is not None:
@@ -335,7 +334,7 @@ async def create_sign_in_link(
     return await in_transaction(settings, operation)
 
 
-def load_settings(*, may_be_stopped: bool = False) -> "Settings":
+def load_settings(*, may_be_stopped: bool = False) -> Settings:
     """Load settings from the environment and from the running local installation, if there is one."""
     from runlane.core.redaction.scrub import use_redaction
     from runlane.local.embedded.urls import adopt_running_stack
@@ -349,8 +348,8 @@ def load_settings(*, may_be_stopped: bool = False) -> "Settings":
     return settings
 
 
-async def in_transaction(
-    settings: "Settings", operation: "Callable[[Connection], Awaitable[ResultT]]"
+async def in_transaction[ResultT](
+    settings: Settings, operation: Callable[[Connection], Awaitable[ResultT]]
 ) -> ResultT:
     """Run `operation` in a new transaction and return its result.
 
@@ -398,7 +397,7 @@ def rotate(
     settings, key_id = load_settings(), _resolve_key(key)
     pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
 
-    async def operation(conn: "Connection") -> api_keys.CreatedKey:
+    async def operation(conn: Connection) -> api_keys.CreatedKey:
         return await api_keys.rotate_key(conn, key_id, overlap * 3600, pepper)
 
     created = asyncio.run(in_transaction(settings, operation))
@@ -418,7 +417,7 @@ def revoke(key: Key, as_json: JsonFlag = False) -> None:
 
     key_id = _resolve_key(key)
 
-    async def operation(conn: "Connection") -> bool:
+    async def operation(conn: Connection) -> bool:
         return await api_keys.revoke_key(conn, key_id)
 
     is_new = asyncio.run(in_transaction(load_settings(), operation))

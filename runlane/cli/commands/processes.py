@@ -208,7 +208,7 @@ def init(
         print_json(asdict(asyncio.run(seed_workspace(settings, known, networks)).profile))
 
 
-async def _check_schema(settings: "Settings") -> None:
+async def _check_schema(settings: Settings) -> None:
     from runlane.cli.startup import require_database
     from runlane.core.errors import Unavailable
     from runlane.db.connection import open_pool
@@ -226,7 +226,7 @@ async def _check_schema(settings: "Settings") -> None:
 
 
 async def migrate_database(
-    settings: "Settings",
+    settings: Settings,
     apply_migrations: Callable[[str], Awaitable[None]] | None = None,
     *,
     enable_noop: bool = False,
@@ -264,25 +264,25 @@ async def migrate_database(
             await Storage(settings.storage, bucket).ensure_bucket()
 
 
-async def _run_core(settings: "Settings", stop: asyncio.Event) -> None:
+async def _run_core(settings: Settings, stop: asyncio.Event) -> None:
     from runlane.processes.temporal_workers import maintain_schedules, run_core
 
     scheduling = asyncio.create_task(maintain_schedules(settings))
     try:
         await run_core(settings, stop)
     finally:
-        # Python 3.11's `wait_for`, which asyncpg uses, can swallow a cancellation. The exit would then hang.
+        # If a library swallowed a single cancellation, the exit would hang.
         while scheduling.cancel():
             await asyncio.wait([scheduling], timeout=1)
 
 
-async def _run_services(settings: "Settings", stop: asyncio.Event) -> None:
+async def _run_services(settings: Settings, stop: asyncio.Event) -> None:
     """Run the shared services. If one fails, the process exits, so that its supervisor restarts them all."""
     from api.server import run_api
     from lanes.runner import run_lanes
     from runlane.processes.temporal_workers import run_results
 
-    async def run(name: str, process: "Process") -> None:
+    async def run(name: str, process: Process) -> None:
         # Each keeps its own heartbeat, which a separate process can take over after a crash.
         async with _announce(name, settings, stop):
             await process(settings, stop)
@@ -303,7 +303,7 @@ async def _run_services(settings: "Settings", stop: asyncio.Event) -> None:
             task.add_done_callback(stop_others)
 
 
-async def _run_scan(settings: "Settings", stop: asyncio.Event, *, max_replicas: int) -> None:
+async def _run_scan(settings: Settings, stop: asyncio.Event, *, max_replicas: int) -> None:
     import socket
 
     from runlane.scanning.worker.config import ScanLimits, ScanSettings
@@ -334,7 +334,7 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event, *, max_replicas: 
             engine.close()
 
 
-def _container_settings(settings: "Settings") -> "ContainerSettings | None":
+def _container_settings(settings: Settings) -> ContainerSettings | None:
     from runlane.scanning.catalog import TOOLSETS
     from runlane.scanning.tools import Toolset
     from runlane.scanning.worker.config import CONTAINERS_PER_SLOT, ContainerSettings, parse_digests
@@ -346,7 +346,7 @@ def _container_settings(settings: "Settings") -> "ContainerSettings | None":
     return ContainerSettings(allowed, CONTAINERS_PER_SLOT * slots, settings.container_network)
 
 
-async def _open_engine(containers: "ContainerSettings") -> "ContainerEngine | None":
+async def _open_engine(containers: ContainerSettings) -> ContainerEngine | None:
     """Connect to the container engine, or warn and return None if it is unavailable."""
     from runlane.core.errors import Unavailable
     from runlane.scanning.worker.config import engine_url
@@ -382,7 +382,7 @@ def _default_to_local_credential() -> None:
         os.environ["RUNLANE_DATABASE_WORKER_URL"] = url
 
 
-def _load(required: Collection[str] = ()) -> "Settings":
+def _load(required: Collection[str] = ()) -> Settings:
     from runlane.cli.startup import check_values
     from runlane.core.redaction.scrub import use_redaction
     from runlane.settings import Settings, describe_unknown_variables
@@ -397,7 +397,7 @@ def _load(required: Collection[str] = ()) -> "Settings":
     return settings
 
 
-def _run(name: str, process: "Process", interrupt: asyncio.Event | None = None) -> None:
+def _run(name: str, process: Process, interrupt: asyncio.Event | None = None) -> None:
     """Run a process until a signal stops it. A SIGINT while it is stopping sets `interrupt`."""
     import structlog
     import uvloop
@@ -420,7 +420,7 @@ def _run(name: str, process: "Process", interrupt: asyncio.Event | None = None) 
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(_until_stopped(name, process, settings, required, interrupt))
-    except (CommandError, RunlaneError, ModuleNotFoundError):
+    except CommandError, RunlaneError, ModuleNotFoundError:
         raise
     except Exception as error:
         # Log through structlog, because the default traceback would not redact credentials.
@@ -430,8 +430,8 @@ def _run(name: str, process: "Process", interrupt: asyncio.Event | None = None) 
 
 async def _until_stopped(
     name: str,
-    process: "Process",
-    settings: "Settings",
+    process: Process,
+    settings: Settings,
     required: Collection[str],
     interrupt: asyncio.Event | None,
 ) -> None:
@@ -470,7 +470,7 @@ async def _until_stopped(
             log.info("stopped_during_startup")
 
 
-def _announce(name: str, settings: "Settings", stop: asyncio.Event) -> AbstractAsyncContextManager[None]:
+def _announce(name: str, settings: Settings, stop: asyncio.Event) -> AbstractAsyncContextManager[None]:
     """Send the heartbeats of a process that uses the database. A scan worker reports to the gateway."""
     if "database_system_url" not in REQUIRED_SETTINGS.get(name, ()):
         return nullcontext()
@@ -479,7 +479,7 @@ def _announce(name: str, settings: "Settings", stop: asyncio.Event) -> AbstractA
     return beating(settings.process_database_url, socket.gethostname(), name, stop)
 
 
-async def _wait_for_schema(settings: "Settings", stop: asyncio.Event) -> bool:
+async def _wait_for_schema(settings: Settings, stop: asyncio.Event) -> bool:
     """Wait until the database has been migrated. Return False if `stop` is set first.
 
     Does not wait if no database is configured.

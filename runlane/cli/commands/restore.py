@@ -91,7 +91,7 @@ async def _run(*, show: bool, discard: bool, only: list[str], release: bool) -> 
     note("and then resume the rest with `runlane admin restored --release`.")
 
 
-async def _print_access(conn: "Connection") -> None:
+async def _print_access(conn: Connection) -> None:
     from runlane.workspaces import api_keys, members, service
 
     print_rows([asdict(key) for key in await api_keys.list_keys(conn)], keys.KEY_COLUMNS)

@@ -66,7 +66,7 @@ async def _list() -> list[dict[str, object]]:
         return [await _row(client, sweep) for sweep in SWEEPS.values()]
 
 
-async def _row(client: "Client", sweep: "Sweep") -> dict[str, object]:
+async def _row(client: Client, sweep: Sweep) -> dict[str, object]:
     from workflows.sweep_schedules import get_latest_result, read_schedule
 
     state = await read_schedule(client, sweep)
@@ -122,7 +122,7 @@ async def _run(name: str) -> list[dict[str, object]]:
             raise CommandError(message, ExitCode.NOT_FOUND, hint="runlane admin serve core") from error
 
 
-def _parts(result: "SweepResult") -> list[dict[str, object]]:
+def _parts(result: SweepResult) -> list[dict[str, object]]:
     return [{"part": part, **asdict(report)} for part, report in result.parts.items()]
 
 
@@ -132,7 +132,7 @@ def _format_interval(seconds: int) -> str:
 
 
 @asynccontextmanager
-async def _temporal() -> "AsyncIterator[Client]":
+async def _temporal() -> AsyncIterator[Client]:
     from temporalio.service import RPCError
 
     from runlane.clients import temporal

@@ -122,7 +122,7 @@ def edit(definition: DefinitionName = "@last", as_json: JsonFlag = False) -> Non
             note("Nothing was changed.")
         else:
             save(str(path), as_json)
-    except (CommandError, RunlaneError):
+    except CommandError, RunlaneError:
         note(f"Your changes are not saved. To keep them, {hint}")
         raise
     path.unlink()

@@ -51,6 +51,6 @@ def mask_base64(text: str) -> str:
 def _mask_word(match: re.Match[str]) -> str:
     try:
         decoded = base64.urlsafe_b64decode(match[0] + "==").decode("ascii")
-    except (binascii.Error, UnicodeDecodeError):
+    except binascii.Error, UnicodeDecodeError:
         return match[0]
     return match[0] if mask_embedded(decoded) == decoded else MASK

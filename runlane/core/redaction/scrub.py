@@ -286,7 +286,7 @@ class _Scrubber:
 
     def _items(self, items: list[object] | tuple[object, ...], hash_depth: int) -> Scrubbed:
         result: list[Scrubbed] = []
-        for item in items:  # A comprehension is slower for short lists on Python 3.11.
+        for item in items:
             if type(item) is str:
                 result.append(item if _is_plain(item) else self._text(item, hash_depth > 0))
             else:

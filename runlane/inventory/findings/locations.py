@@ -8,7 +8,7 @@ Source: `docs/adr/0040-share-findings-between-names-and-addresses.md`.
 """
 
 from collections.abc import Collection
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from runlane.core.addresses import Address
@@ -180,7 +180,7 @@ WHERE id = ANY (ARRAY(
   WHERE l.status_reason IS NOT NULL AND coalesce(l.rechecked_at <= s.last_seen, true)))
 """
 
-Place: TypeAlias = tuple[UUID, UUID, Address | None, str | None, UUID]
+type Place = tuple[UUID, UUID, Address | None, str | None, UUID]
 """A service's ID, asset ID, address and site, and the ID of the service that has its exposures."""
 
 

@@ -361,7 +361,8 @@ def _describe(changes: Mapping[str, object]) -> tuple[str, ...]:
 
 def _is_raised(row: Record, changes: Mapping[str, object]) -> bool:
     """Return whether the changes leave a finding open, and more severe than it last was."""
-    after, rank = dict(row) | dict(changes), list(RecordSeverity).index
+    after: dict[str, Any] = dict(row) | dict(changes)
+    rank = list(RecordSeverity).index
     severity = after["severity_override"] or after["reported_severity"]
     return after["status"] in OPEN_STATUSES and rank(severity) > rank(row["previous_severity"])
 

@@ -3,7 +3,7 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from runlane.core.severities import RecordSeverity
@@ -12,7 +12,7 @@ from runlane.db.connection import Connection
 from runlane.inventory.findings.conditions import counted_sql
 from runlane.inventory.findings.locations import finding_sql, of_host_sql
 
-Counts: TypeAlias = defaultdict[UUID, dict[str, int]]
+type Counts = defaultdict[UUID, dict[str, int]]
 """For each id, the number of findings by severity."""
 
 

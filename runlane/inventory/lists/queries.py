@@ -158,7 +158,7 @@ class InventoryFilter:
             each.name for each in fields(self) if getattr(self, each.name) not in (each.default, [], Scope())
         }
 
-    def without(self, *names: str) -> "InventoryFilter":
+    def without(self, *names: str) -> InventoryFilter:
         return InventoryFilter(**{name: getattr(self, name) for name in self.names - set(names)})
 
 

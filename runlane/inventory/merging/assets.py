@@ -4,7 +4,7 @@
 from collections import defaultdict
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 import orjson
@@ -227,7 +227,7 @@ UPDATE assets a SET addresses = m.addresses,
 FROM moved m WHERE a.id = m.id
 """
 
-_Key: TypeAlias = tuple[UUID, UUID | None, str]
+type _Key = tuple[UUID, UUID | None, str]
 """An asset's workspace, network and value."""
 
 

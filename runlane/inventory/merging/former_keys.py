@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Final, TypeAlias
+from typing import Final
 from urllib.parse import urlsplit
 from uuid import UUID
 
@@ -49,7 +49,7 @@ _MORE_FILES: Final = (
     "It now stands for all such files in the listed folder, and not all of them were dismissed."
 )
 
-_Subject: TypeAlias = tuple[UUID, str, int | None]
+type _Subject = tuple[UUID, str, int | None]
 """A host's ID, a check and a port."""
 
 

@@ -1,7 +1,7 @@
 """The entry point for merging the records of finished jobs into the inventory."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from runlane.bridge.events import Envelope
@@ -28,7 +28,7 @@ async def _merge_nothing(_conn: Connection, jobs: Sequence[MergeJob], tracker: M
         tracker.count_outside(job, len(job.records))
 
 
-_Merger: TypeAlias = Callable[[Connection, Sequence[MergeJob], MergeTracker], Awaitable[None]]
+type _Merger = Callable[[Connection, Sequence[MergeJob], MergeTracker], Awaitable[None]]
 
 MERGERS: Final[Mapping[Category, _Merger]] = {
     Category.SUBDOMAINS: merge_subdomains,

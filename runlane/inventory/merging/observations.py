@@ -25,7 +25,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import chain
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final
 from uuid import UUID
 
 from runlane.bridge.events import Envelope
@@ -56,11 +56,8 @@ _MAX_LEADS: Final = 2 * MAX_MENTIONS
 INCONCLUSIVE_STATUSES: Final = frozenset({429, 502, 503, 504})
 """HTTP statuses of rate limits and outages. The page behind them is unknown."""
 
-PublishEvents: TypeAlias = Callable[[Sequence[Envelope]], Awaitable[None]]
+type PublishEvents = Callable[[Sequence[Envelope]], Awaitable[None]]
 """Writes events in the merge's transaction."""
-
-KeyT = TypeVar("KeyT", bound=Hashable)
-RecordT = TypeVar("RecordT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +131,7 @@ class MergeSummary:
 
 
 @dataclass(frozen=True, slots=True)
-class Observation(Generic[RecordT]):
+class Observation[RecordT]:
     """The newest scan record about one inventory entry, such as a port.
 
     Several jobs may have reported the entry. `oldest` is the job that saw it first, and `newest` is the job
@@ -275,7 +272,7 @@ def _may_be_host(text: str, domain: str) -> bool:
     return is_name and is_under(text.lower(), domain) and not is_service_name(text)
 
 
-def deduplicate(
+def deduplicate[KeyT: Hashable, RecordT](
     seen: Iterable[tuple[KeyT, MergeJob, RecordT]], rank: Callable[[RecordT], tuple[object, ...]]
 ) -> dict[KeyT, Observation[RecordT]]:
     """Keep only the newest scan record for each key, because an upsert may affect each row only once.
@@ -312,7 +309,7 @@ class LazyRecords(Collection[Record]):
         return any(candidate == record for candidate in self)
 
 
-def chunks(
+def chunks[RecordT](
     jobs: Iterable[MergeJob],
     record_type: type[RecordT],
     size: int = CHUNK_SIZE,
@@ -347,7 +344,7 @@ def chunks(
         yield chunk
 
 
-async def read_ahead(source: Iterator[list[RecordT]]) -> AsyncIterator[list[RecordT]]:
+async def read_ahead[RecordT](source: Iterator[list[RecordT]]) -> AsyncIterator[list[RecordT]]:
     """Yield non-empty chunks of records, parsing the next chunk while PostgreSQL stores the previous one."""
 
     async def read() -> list[RecordT]:

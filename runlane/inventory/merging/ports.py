@@ -4,7 +4,7 @@
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from runlane.core.hosts import normalize_host
@@ -177,9 +177,9 @@ _CLOSE_SERVICES: Final = _close_sql(
       AND p.protocol = o.protocol AND p.closed_at IS NULL)""",
 )
 
-_ScanKey: TypeAlias = tuple[UUID, UUID | None]
-_Port: TypeAlias = tuple[UUID, str, int, str]
-_Service: TypeAlias = tuple[UUID, int, str]
+type _ScanKey = tuple[UUID, UUID | None]
+type _Port = tuple[UUID, str, int, str]
+type _Service = tuple[UUID, int, str]
 
 
 @dataclass(slots=True)
@@ -198,7 +198,7 @@ class _ScannedHost:
         return self.is_imported or not self.addresses or address in self.addresses
 
 
-_Seen: TypeAlias = tuple[_ScannedHost, MergeJob, PortRecord]
+type _Seen = tuple[_ScannedHost, MergeJob, PortRecord]
 
 
 async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import chain
-from typing import Final, TypeAlias
+from typing import Final
 from urllib.parse import urlsplit
 from uuid import UUID
 
@@ -97,11 +97,11 @@ class Sighting:
         return [self.check.asset_id, *(() if self.site else (*self.check.shared_with, *self.moved_ids))]
 
     @property
-    def service_key(self) -> "_ServiceKey":
+    def service_key(self) -> _ServiceKey:
         return self.check.job.workspace_id, self.check.network_id, self.address, self.site, self.record.key
 
 
-_ServiceKey: TypeAlias = tuple[UUID, UUID | None, str | None, bytes, bytes]
+type _ServiceKey = tuple[UUID, UUID | None, str | None, bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)

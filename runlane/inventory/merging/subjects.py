@@ -8,7 +8,7 @@ target's other hosts. The subject's own row is locked only against deletion, wit
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 from uuid import UUID
 
 from runlane.core.hosts import normalize_host
@@ -80,9 +80,6 @@ class HasHost(Protocol):
     def host(self) -> str: ...
 
 
-RecordT = TypeVar("RecordT", bound=HasHost)
-
-
 class HasSubject(Protocol):
     """The interface of a job object that identifies the target or asset that the job scanned."""
 
@@ -152,7 +149,7 @@ async def find_rescans(conn: Connection, jobs: Sequence[MergeJob]) -> set[UUID]:
     return {key for key, run in runs.items() if run["rescan_of"]}
 
 
-def filter_own_records(
+def filter_own_records[RecordT: HasHost](
     chunk: Iterable[tuple[MergeJob, RecordT]], assets: Mapping[UUID, PinnedAsset], tracker: MergeTracker
 ) -> Iterator[tuple[UUID, MergeJob, RecordT]]:
     """Yield `(asset_id, job, record)` for each scan record whose host is the one that its job scanned.

@@ -4,7 +4,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from runlane.db import query
@@ -90,8 +90,8 @@ FROM missing m
 WHERE u.id = m.id
 """
 
-_Url: TypeAlias = tuple[UUID, bytes]
-_Seen: TypeAlias = tuple[_Url, MergeJob, UrlRecord]
+type _Url = tuple[UUID, bytes]
+type _Seen = tuple[_Url, MergeJob, UrlRecord]
 
 
 async def merge_urls(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:

@@ -5,7 +5,7 @@ from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from runlane.db import query
@@ -142,8 +142,8 @@ WITH probe AS (
 SELECT * FROM counted WHERE at IS NOT NULL
 """
 
-_Service: TypeAlias = tuple[UUID, int]
-_Seen: TypeAlias = tuple[_Service, MergeJob, HttpRecord]
+type _Service = tuple[UUID, int]
+type _Seen = tuple[_Service, MergeJob, HttpRecord]
 
 
 async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:

@@ -69,14 +69,15 @@ async def _connect(provider: Provider, service: str, region: str) -> _Call:
 
     async def call(operation: str, **parameters: object) -> dict[str, Any]:
         try:
-            return await asyncio.to_thread(getattr(client, operation), **parameters)
+            method: Callable[..., dict[str, Any]] = getattr(client, operation)
+            return await asyncio.to_thread(method, **parameters)
         except exceptions.ClientError as error:
             code, status = error.response["Error"].get("Code"), error.response["ResponseMetadata"]
             # The message is left out, because it can quote the credential.
             reason = f"{error.operation_name} in {region}: {code!s:.60}"
             is_transient = status.get("RetryAttempts") or status["HTTPStatusCode"] >= 500
             raise (incomplete if is_transient else refused)("AWS", reason) from None
-        except (parsers.ResponseParserError, exceptions.BotoCoreError):
+        except parsers.ResponseParserError, exceptions.BotoCoreError:
             raise incomplete("AWS", "a response is cut off or has an unexpected format") from None
 
     return call

@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 from urllib.parse import quote, urlsplit
 from uuid import UUID
 
@@ -30,9 +30,6 @@ MAX_RESPONSE_BYTES: Final = 64 * 1024**2
 REQUEST_TIMEOUT_S: Final = 120.0
 MAX_PARSE_CPU_S: Final = 120.0
 
-ItemT = TypeVar("ItemT")
-ModelT = TypeVar("ModelT", bound=BaseModel)
-
 
 @dataclass(frozen=True, slots=True)
 class Provider:
@@ -49,7 +46,9 @@ class Provider:
     secret: str = field(repr=False)
     file: bytes | None = field(repr=False)
 
-    async def get(self, path: str, model: type[ModelT], headers: Mapping[str, str]) -> ModelT:
+    async def get[ModelT: BaseModel](
+        self, path: str, model: type[ModelT], headers: Mapping[str, str]
+    ) -> ModelT:
         """Request JSON from below `url`. A redirect is not followed, since it would get the credential."""
         url, peer = self.url.rstrip("/") + path, urlsplit(self.url).netloc
         async with (
@@ -70,7 +69,7 @@ class Provider:
             content = await downloads.download(self.url, self.policy, self.ca_file, MAX_FILE_BYTES)
         return zone_files.decode(content)
 
-    def select_zones(self, available: Iterable[tuple[str, ItemT]]) -> list[tuple[str, ItemT]]:
+    def select_zones[ItemT](self, available: Iterable[tuple[str, ItemT]]) -> list[tuple[str, ItemT]]:
         """Return the `(name, item)` pairs of the chosen zones, or else of all but reverse zones."""
         named = [(name.lower().removesuffix("."), item) for name, item in available]
         if missing := sorted(set(self.zones) - {name for name, _ in named}):
@@ -161,20 +160,19 @@ class _CloudflareTotal(BaseModel):
     total_count: int
 
 
-class _CloudflarePage(BaseModel, Generic[ItemT]):
+class _CloudflarePage[ItemT](BaseModel):
     result: list[ItemT]
     result_info: _CloudflareTotal
-
-
-_CloudflareT = TypeVar("_CloudflareT", bound=_Zone)
 
 
 async def read_cloudflare(provider: Provider) -> AsyncIterator[Record]:
     """Source: Cloudflare API, "List Zones" and "List DNS Records"."""
     headers = {"Authorization": f"Bearer {provider.secret}"}
 
-    async def list_all(path: str, model: type[_CloudflarePage[_CloudflareT]]) -> list[_CloudflareT]:
-        found: dict[str, _CloudflareT] = {}
+    async def list_all[CloudflareT: _Zone](
+        path: str, model: type[_CloudflarePage[CloudflareT]]
+    ) -> list[CloudflareT]:
+        found: dict[str, CloudflareT] = {}
         totals, number = set(), 0
         while True:
             before, number = len(found), number + 1

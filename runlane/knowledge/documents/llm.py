@@ -1,9 +1,7 @@
 """A client for OpenAI-compatible chat completions, and the daily token budget of each workspace."""
 
 import json
-import ssl
 from contextlib import suppress
-from functools import cache
 from typing import Final
 from uuid import UUID
 
@@ -26,11 +24,6 @@ from runlane_sdk.errors import PermanentError, TransientError
 
 MAX_RESPONSE_BYTES: Final = 1024 * 1024
 _MAX_REPORTED_TOKENS: Final = 10_000_000
-
-
-@cache
-def _ssl_context() -> ssl.SSLContext:
-    return httpx2.create_ssl_context(ssl_context() or True)
 
 
 def _build_request(model: ModelConfig, question: Question) -> dict[str, object]:
@@ -70,7 +63,7 @@ async def complete(model: ModelConfig, question: Question) -> Answer:
     async with (
         network_deadline(peer, model.timeout_s),
         httpx2.AsyncClient(
-            verify=_ssl_context(),
+            verify=ssl_context(),
             proxy=proxy.url if proxy else None,
             trust_env=False,
             timeout=model.timeout_s,
@@ -120,7 +113,7 @@ async def ask(pool: Pool, workspace_id: UUID, model: ModelConfig, question: Ques
         )
     try:
         answer = await complete(model, question)
-    except (PermanentError, TransientError):
+    except PermanentError, TransientError:
         await charge(-estimate)
         raise
     await charge(answer.prompt_tokens + answer.completion_tokens - estimate)

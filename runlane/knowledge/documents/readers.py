@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from itertools import pairwise
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import orjson
 
@@ -38,8 +38,6 @@ from runlane.knowledge.model import (
 from runlane.knowledge.pack import Pack, normalize_product
 from runlane.knowledge.versions import WILDCARD, Scheme, VersionRange, next_branch, parse_version
 from runlane.scanning.tools.products import Cpe, parse_cpe
-
-T = TypeVar("T")
 
 ENTRIES_PER_NODE: Final = 100
 MAX_ALIASES: Final = 100
@@ -74,14 +72,14 @@ class Json:
     value: Any
     pointer: str = ""
 
-    def __getitem__(self, key: str) -> "Json":
+    def __getitem__(self, key: str) -> Json:
         members = self.value if isinstance(self.value, dict) else self._as(dict, "an object")
         return Json(members.get(key), f"{self.pointer}/{key}")
 
-    def __iter__(self) -> Iterator["Json"]:
+    def __iter__(self) -> Iterator[Json]:
         return (Json(each, f"{self.pointer}/{index}") for index, each in enumerate(self._as(list, "a list")))
 
-    def items(self) -> list[tuple[str, "Json"]]:
+    def items(self) -> list[tuple[str, Json]]:
         return [(key, self[key]) for key in self._as(dict, "an object")]
 
     def __bool__(self) -> bool:
@@ -98,7 +96,7 @@ class Json:
         try:
             moment = datetime.fromisoformat(self.text)
             return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             raise self.error(expected="an ISO 8601 time") from None
 
     def identifier(self, pattern: re.Pattern[str]) -> str:
@@ -110,7 +108,7 @@ class Json:
         found = "missing" if self.value is None else f"{self.value!r:.80}"
         return MalformedDocument(f"{self.pointer or 'The document'} must be {expected}, but is {found}.")
 
-    def _as(self, kind: type[T], expected: str) -> T:
+    def _as[T](self, kind: type[T], expected: str) -> T:
         if self.value is None:
             return kind()
         if not isinstance(self.value, kind):
@@ -215,7 +213,7 @@ def resolve_pointer(entries: dict[str, Any], pointer: str) -> object:
             try:
                 for key in pointer[len(prefix) :].split("/")[1:]:
                     value = value[int(key) if isinstance(value, list) else key]
-            except (LookupError, TypeError, ValueError):
+            except LookupError, TypeError, ValueError:
                 return None
             return value
     return None

@@ -45,7 +45,7 @@ def decode(content: bytes) -> str:
     for encoding in ("utf-16" if is_utf16 else "utf-8-sig", declared[1].decode() if declared else "cp1252"):
         try:
             return content.decode(encoding).replace("\r\n", "\n")
-        except (UnicodeError, LookupError):
+        except UnicodeError, LookupError:
             continue
     return content.decode(errors="replace")
 

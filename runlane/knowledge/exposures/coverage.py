@@ -2,11 +2,10 @@
 
 from collections.abc import Collection
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, TypedDict
 from uuid import UUID
 
 from sqlalchemy import select
-from typing_extensions import TypedDict
 
 from runlane.db import query
 from runlane.db.connection import Connection

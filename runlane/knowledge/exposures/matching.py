@@ -10,9 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Final, Literal, NamedTuple
-
-from typing_extensions import TypedDict
+from typing import Final, Literal, NamedTuple, TypedDict
 
 from runlane.knowledge.exposures.software import SYSTEMS, Software, find_edition, upstream_version
 from runlane.knowledge.feeds.model import Range

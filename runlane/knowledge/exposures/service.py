@@ -116,8 +116,8 @@ class _Service:
     """2 if people have worked on its exposures, 1 if it has any that have not ended, and otherwise 0."""
     exposed_at: list[Address | None]
     """The addresses on which those were seen."""
-    owner: "_Service | None" = field(init=False, default=None)
-    members: list["_Service"] = field(init=False, default_factory=list)
+    owner: _Service | None = field(init=False, default=None)
+    members: list[_Service] = field(init=False, default_factory=list)
     """The other services whose owner it is."""
     software: list[Software] = field(init=False, default_factory=list)
     confirmed: set[str] = field(init=False, default_factory=set)  # The CVEs of its scanner findings.

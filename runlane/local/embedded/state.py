@@ -208,7 +208,7 @@ def lock_holder(folder: Path) -> ProcessRecord | None:
     """Return the process that has locked a local installation's state folder, or None if it is not locked."""
     try:
         record = ProcessRecord(**json.loads((folder / "lock").read_text()))
-    except (FileNotFoundError, ValueError, TypeError):
+    except FileNotFoundError, ValueError, TypeError:
         return None
     return record if record.is_alive() else None
 

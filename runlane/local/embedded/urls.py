@@ -76,7 +76,7 @@ def running_environment(state_dir: Path) -> dict[str, str]:
     """Read a local installation's RUNLANE_* variables, or return an empty dict if it is not running."""
     try:
         values: dict[str, str] = json.loads(environment_file(state_dir).read_text())
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return {}
     from runlane.local.embedded.state import StackState  # Needs the `embedded` extra.
 

@@ -95,7 +95,7 @@ class LabManifest:
     screenshots: tuple[str, ...] = ()
     """The URLs that must have a screenshot. Empty if no browser is available."""
 
-    def with_screenshots(self) -> "LabManifest":
+    def with_screenshots(self) -> LabManifest:
         """Return a copy that also expects a screenshot of every web service."""
         return replace(self, screenshots=tuple(web.url for web in self.web))
 

@@ -197,7 +197,7 @@ class Scenario:
         """The sorted ports that are open on at least one machine."""
         return tuple(sorted({listener.port for machine in self.machines for listener in machine.listeners}))
 
-    def with_ipv6_port(self, port: int | None) -> "Scenario":
+    def with_ipv6_port(self, port: int | None) -> Scenario:
         """Return a copy of this lab in which the IPv6 machine listens on `port`.
 
         If `port` is None, the copy has no IPv6 machine.

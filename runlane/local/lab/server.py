@@ -43,7 +43,7 @@ class Lab:
     @asynccontextmanager
     async def open(
         cls, base: str = DEFAULT_BASE, scenario: str = "full", slow_ms: int = 0, dns_port: int = 0
-    ) -> AsyncIterator["Lab"]:
+    ) -> AsyncIterator[Lab]:
         """Run a lab for the duration of an `async with` block.
 
         `base` is its loopback CIDR range; networks on different ranges can run concurrently. `slow_ms` delays

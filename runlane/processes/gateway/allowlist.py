@@ -8,7 +8,7 @@ versions add are dropped too.
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import DecodeError, Message
 from grpc import StatusCode
@@ -43,7 +43,6 @@ _COMMANDS: Final = "ExecuteCommands"
 _ACTIVITY: Final = "activity"
 _NEXUS: Final = "nexus"
 
-MessageT = TypeVar("MessageT", bound=Message)
 Rewrite = Callable[[bytes, GatewayCaller], bytes]
 
 
@@ -65,7 +64,7 @@ class MethodRule:
     """Rewrites the response for the worker."""
 
 
-def _parse(message_type: type[MessageT], raw: bytes) -> MessageT:
+def _parse[MessageT: Message](message_type: type[MessageT], raw: bytes) -> MessageT:
     """Parse a message and discard unknown fields. Raises INVALID_ARGUMENT if it is malformed."""
     try:
         message = message_type.FromString(raw)

@@ -2,7 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 
 import grpc
@@ -47,7 +47,7 @@ _CLIENT_KEYS: Final = ("client-name", "client-version")
 
 _CALLS: Final = Counter("runlane_gateway_calls_total", "Calls from scan workers.", ["method", "code"])
 
-Context: TypeAlias = "aio.ServicerContext[bytes, bytes]"
+type Context = aio.ServicerContext[bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ class Gateway(grpc.GenericRpcHandler):
         self._response_cache: dict[str, _CachedResponse] = {}
         self._logged_rejections: dict[tuple[object, ...], None] = {}
 
-    def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any]":
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
         method = handler_call_details.method
 
         async def handle(request: bytes, context: Context) -> bytes:

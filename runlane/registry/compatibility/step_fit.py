@@ -129,7 +129,7 @@ class RunData:
     """Whether the current release is to start its next run."""
     unread: Sequence[tuple[str, object]] = ()
     """The values that wait in its chain, each with its step."""
-    parent: "tuple[RunData, str] | None" = None
+    parent: tuple[RunData, str] | None = None
     """Its parent, and the step that waits for it."""
 
 
@@ -151,7 +151,7 @@ class _Source:
     """Whether the parameter gets the values as a list."""
     may_lack_value: bool = False
 
-    def split(self) -> "_Source":
+    def split(self) -> _Source:
         """Return the source of the elements of these lists."""
         values = [
             (ELEMENT, element, written and written.element)

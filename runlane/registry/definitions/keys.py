@@ -48,7 +48,7 @@ class _Keys:
     text: str
     is_prefix: bool = False
 
-    def includes(self, other: "_Keys") -> bool:
+    def includes(self, other: _Keys) -> bool:
         return other.text.startswith(self.text) if self.is_prefix else other == self
 
 

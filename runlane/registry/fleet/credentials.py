@@ -8,7 +8,7 @@
 """
 
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Final, cast
 from uuid import UUID
 
 from sqlalchemy import bindparam, select, update
@@ -56,7 +56,6 @@ async def request_rotation(
     """
     column = workers.c.rotation_requested_at
     statement = update_worker(workspace_id, worker_id).where(column.is_(None)).values({column: _NOW})
-    requested_at: datetime
     if requested_at := await query.fetch_value(conn, statement.returning(column)):
         await audit_change(
             conn, AuditAction.WORKER_ROTATE, workspace_id, worker_id, audit, requested_at.isoformat()
@@ -64,7 +63,7 @@ async def request_rotation(
     else:
         await require_active(conn, workspace_id, worker_id)
         requested_at = await query.fetch_value(conn, select(column).where(workers.c.id == worker_id))
-    return requested_at
+    return cast("datetime", requested_at)
 
 
 async def is_rotation_due(conn: Connection, worker_id: UUID) -> bool:

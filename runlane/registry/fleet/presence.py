@@ -14,7 +14,7 @@ around the time of a PostgreSQL or Temporal outage, or together with many other 
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from itertools import groupby
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 from uuid import UUID
 
 import orjson
@@ -34,7 +34,7 @@ from runlane.db.tables import job_histories, outages, workers
 from runlane.registry.fleet import routing
 from runlane.registry.fleet.service import CONNECTED_STATUS, WorkerStatus, build_offline_events, to_worker
 
-LossReason: TypeAlias = Literal["disconnected", "silent", "not_polling"]
+type LossReason = Literal["disconnected", "silent", "not_polling"]
 
 CORRELATION_S: Final = 60
 """Losses within this interval of each other, or of an outage, are considered related."""

@@ -28,7 +28,8 @@ from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bridge.bus.outbox import publish_best_effort
 from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
-from runlane.bridge.events.leaf import Leaf, PayloadT
+from runlane.bridge.events.leaf import Leaf
+from runlane.bridge.events.payloads.base import Payload
 from runlane.bridge.events.payloads.scanning import (
     WorkerJoined,
     WorkerLeft,
@@ -396,7 +397,7 @@ async def _publish_joined(conn: Connection, worker: Worker) -> None:
     )
 
 
-def build_worker_events(
+def build_worker_events[PayloadT: Payload](
     worker: Worker, leaf: Leaf[PayloadT], payload: PayloadT, ordinal: str
 ) -> list[Envelope]:
     """Return a list with one event about a scan worker, or an empty list if all workspaces share the worker.
@@ -411,7 +412,7 @@ def build_worker_events(
     return [envelope(leaf, payload, workspace_id=worker.workspace_id, subject=subject, ordinal=ordinal)]
 
 
-def build_offline_events(
+def build_offline_events[PayloadT: Payload](
     worker: Worker, leaf: Leaf[PayloadT], payload: PayloadT, ordinal: str
 ) -> list[Envelope]:
     """Build the events that report that a scan worker went offline.

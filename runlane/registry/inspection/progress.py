@@ -10,7 +10,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from runlane.core.read_models import described, read_model
@@ -98,7 +98,7 @@ def _extrapolate(per_second: float, left: int) -> Estimate:
     return Estimate(left_s=round(left / per_second, 1), per_minute=round(per_second * 60, 1))
 
 
-_StepAndStatus: TypeAlias = tuple[str, JobStatus]
+type _StepAndStatus = tuple[str, JobStatus]
 
 _MAX_CACHED_RUNS: Final = 200
 

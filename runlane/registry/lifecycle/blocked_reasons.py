@@ -33,7 +33,7 @@ class BlockCode(StrEnum):
     OTHER = "other"  # another version of Runlane recorded the reason
 
     @classmethod
-    def _missing_(cls, value: object) -> "BlockCode":
+    def _missing_(cls, value: object) -> BlockCode:
         return cls.OTHER
 
 

@@ -1,12 +1,12 @@
 """Jobs that are planned and not yet stored."""
 
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 from uuid import UUID
 
 from runlane.db.connection import Record
 
-Subject: TypeAlias = dict[str, Any]
+type Subject = dict[str, Any]
 """The columns of a job that is about to be created."""
 
 

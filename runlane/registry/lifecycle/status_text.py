@@ -69,7 +69,7 @@ class StatusLine:
     until: datetime | None = None
     """The time of the next attempt, or the end of a wait."""
 
-    def add(self, sentence: str) -> "StatusLine":
+    def add(self, sentence: str) -> StatusLine:
         return replace(self, text=f"{self.text} {sentence}")
 
 

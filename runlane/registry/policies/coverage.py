@@ -7,7 +7,7 @@ name or the address that it contacts is in the scope, so another name for a mach
 """
 
 from dataclasses import dataclass, replace
-from typing import Final, TypeVar
+from typing import Final
 from uuid import UUID
 
 from runlane.core.errors import Invalid
@@ -27,9 +27,6 @@ class PolicyRow:
     workspace_id: UUID | None
     scope: Scope
     network_id: UUID | None
-
-
-RowT = TypeVar("RowT", bound=PolicyRow)
 
 
 def covers_sql(job: str, scope: str, network: str) -> str:
@@ -92,7 +89,7 @@ async def resolve_coverage(
     return resolved.model_copy(update={"hosts": hosts}), network_id
 
 
-async def with_names(conn: Connection, row: RowT) -> RowT:
+async def with_names[RowT: PolicyRow](conn: Connection, row: RowT) -> RowT:
     """Return a stored policy with names in its scope, in place of IDs."""
     if row.workspace_id is None:
         return row

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from sqlalchemy import delete, or_, select, update
@@ -58,7 +58,7 @@ HEAD_JOBS: Final = 8
 LINGER_S: Final = 30
 """How long a lost, released or cancelled attempt keeps its share. Its worker may still be sending."""
 
-StepKey: TypeAlias = tuple[UUID, str]
+type StepKey = tuple[UUID, str]
 """A run id and a step id."""
 
 

@@ -77,7 +77,7 @@ def split(validation: InputValidation, splitter: Splitter) -> InputValidation:
     """Take the large parts out of a validation. Raises `Invalid` (`run.input`) if its snapshot is no JSON."""
     try:
         snapshot = splitter.split_snapshot(validation.snapshot)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise Invalid("The input's snapshot is not valid. Leave it out.", code="run.input") from None
     values = validation.values and splitter.split_input(validation.values)
     return InputValidation(by=validation.by, snapshot=snapshot, values=values)

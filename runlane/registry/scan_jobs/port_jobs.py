@@ -83,7 +83,7 @@ async def plan_port_jobs(conn: Connection, step: Record, tool: Tool, assets: lis
 
 def split_by_address(subjects: Sequence[Subject]) -> list[Subject]:
     """Return one copy of each subject per IP address, or the subject itself if it has no known address."""
-    jobs = []
+    jobs: list[Subject] = []
     for each in subjects:
         addresses = sorted(dict.fromkeys(map(str, each["addresses"])), key=lambda address: ":" in address)
         jobs += [

@@ -403,7 +403,7 @@ class ApiChecks:
             return
         try:
             listing = await self._list_tools(response, headers, is_known=(check, url) in self._earlier)
-        except (NoHttpResponse, EgressDenied):
+        except NoHttpResponse, EgressDenied:
             site.job.omissions.add("The MCP server gave no usable answer. Check it by hand.", url)
             return
         if listing is None:

@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import certifi
 from cryptography import x509
@@ -30,9 +30,6 @@ from runlane.core.addresses import parse_address
 from runlane.scanning.probes.network_checks import CheckResults
 from runlane.scanning.probes.tls import TlsSession, describe_session
 from runlane.scanning.tools.certificate_expiry import EXPIRY_WARNING, is_expiring
-
-E = TypeVar("E", bound=x509.ExtensionType)
-
 
 _MAX_ISSUERS: Final = 10
 _SERVER_USES: Final = {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}
@@ -208,7 +205,7 @@ def _find_missing_issuer(
         return None
     whole, _ = _build_path(path[0], [*path[1:], *_parse(known[-_MAX_ISSUERS:])], roots, now)
     missing = [each for each in whole[:-1] if each not in path]
-    if missing and whole[-1] in roots and all(map(_has_signed, whole[1:], whole)):
+    if missing and whole[-1] in roots and all(map(_has_signed, whole[1:], whole[:-1], strict=True)):
         return _MISSING_ISSUER.format(missing[0].subject.rfc4514_string())
     return None
 
@@ -226,7 +223,7 @@ def _has_signed(issuer: x509.Certificate, subject: x509.Certificate) -> bool:
     return True
 
 
-def _get_extension(certificate: x509.Certificate, kind: type[E]) -> E | None:
+def _get_extension[E: x509.ExtensionType](certificate: x509.Certificate, kind: type[E]) -> E | None:
     return next((each.value for each in certificate.extensions if isinstance(each.value, kind)), None)
 
 

@@ -6,15 +6,13 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 from runlane.scanning.probes.banners import decode_banner
 from runlane.scanning.probes.egress import Egress
 from runlane.scanning.probes.proofs import Endpoint, Turn, prove_dialogue
 from runlane.scanning.probes.tls import permissive_context
 from runlane.scanning.tools.checks.model import Check, Exchange, Proof, format_evidence, render, search
-
-T = TypeVar("T")
 
 REPLY_TIMEOUT_S: Final = 3.0
 SLOW_REPLY_TIMEOUT_S: Final = 12.0
@@ -128,7 +126,7 @@ def raise_if_busy(reply: bytes) -> None:
         raise Busy(f"The service is temporarily unavailable: {decode_banner(reply)[:100]!r}")
 
 
-async def retry_while_busy(attempt: Callable[[], Awaitable[T]]) -> T:
+async def retry_while_busy[T](attempt: Callable[[], Awaitable[T]]) -> T:
     for delay_s in BUSY_DELAYS_S:
         with suppress(Busy):
             return await attempt()

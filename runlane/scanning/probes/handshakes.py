@@ -11,13 +11,11 @@ import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Final, TypeVar
+from typing import Final
 
 from runlane.core.addresses import parse_address
 from runlane.scanning.probes.binary import be16, pack
 from runlane.scanning.probes.tls import TlsSession, permissive_context, read_issuers, read_session
-
-T = TypeVar("T")
 
 HANDSHAKE_TIMEOUT_S: Final = 4.0
 PATIENCE: Final = 3
@@ -84,7 +82,7 @@ class TlsClient:
         self._tls.write(data)
         return await self._run(lambda: self._tls.read(1_024))
 
-    async def _run(self, operation: Callable[[], T]) -> T:
+    async def _run[T](self, operation: Callable[[], T]) -> T:
         async with asyncio.timeout(self._timeout_s):
             while True:
                 with suppress(ssl.SSLWantReadError):

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 from runlane.core.json_values import JsonValue, clean_text
 from runlane.scanning.tools.adapters.options import COMMON, BadOption, CommonOptions, read_options
@@ -242,10 +242,10 @@ class ProbeJob:
     omissions: Omissions = field(default_factory=Omissions)
 
 
-Emit: TypeAlias = Callable[[Mapping[str, object]], Awaitable[None]]
+type Emit = Callable[[Mapping[str, object]], Awaitable[None]]
 """Reports one record, waiting if the reader is slow."""
 
-RunJob: TypeAlias = Callable[[ProbeJob, Emit], Awaitable[ProbeResult]]
+type RunJob = Callable[[ProbeJob, Emit], Awaitable[ProbeResult]]
 """Runs one job. `BadInput` is a permanent failure; any other exception is retryable."""
 
 

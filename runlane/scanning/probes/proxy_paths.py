@@ -8,7 +8,7 @@ import re
 import secrets
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias
+from typing import Final
 
 from runlane.scanning.probes.responses import WebResponse
 from runlane.scanning.probes.web_site import PLAIN_GET, Site, Unanswered
@@ -24,7 +24,7 @@ _FILE_NAME: Final = re.compile(r"~|\.(?!php$|html$)")
 """Matches dot files and backups, whose rules apply to any spelling of their directory."""
 
 
-Found: TypeAlias = tuple[str, list[WebResponse | Proof]]
+type Found = tuple[str, list[WebResponse | Proof]]
 """The evidence, and the responses and lookups that it is about."""
 
 

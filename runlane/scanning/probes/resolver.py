@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias, cast
+from typing import Final, cast
 
 import dns.asyncresolver
 import dns.exception
@@ -38,7 +38,7 @@ TRANSFER_TIMEOUT_S: Final = 30.0
 """The default time limit of a zone transfer, and the longest wait for one of its messages."""
 
 
-QueryLog: TypeAlias = list[tuple[tuple[str, int] | None, dns.message.Message]]
+type QueryLog = list[tuple[tuple[str, int] | None, dns.message.Message]]
 """The server and the response of each query."""
 
 
@@ -229,7 +229,7 @@ async def _fill(copy: ZoneTransfer, sock: socket.socket, max_records: int) -> No
 
 async def _records(
     copy: ZoneTransfer, sock: socket.socket, origin: dns.name.Name, max_records: int
-) -> AsyncGenerator[dns.rrset.RRset, None]:
+) -> AsyncGenerator[dns.rrset.RRset]:
     """Yield the records of a zone transfer in order, until the server fails or a size limit is reached."""
     query = dns.message.make_query(origin, dns.rdatatype.AXFR)
     query.flags &= ~dns.flags.RD

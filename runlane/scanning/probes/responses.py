@@ -143,7 +143,7 @@ class WebResponse:
         return self.is_html or _TEXT_TYPE.search(self.content_type) is not None
 
     @cached_property
-    def links(self) -> "LinkResolver":
+    def links(self) -> LinkResolver:
         return LinkResolver()
 
     @cached_property

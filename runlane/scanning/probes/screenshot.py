@@ -69,7 +69,7 @@ class _RequestFilter:
         self._exclusions, self._is_intrusive = job.options.path_exclusions(), job.options.is_intrusive
         self._start_urls.add(start_url)
 
-    async def handle(self, session: "CDPSession", event: dict[str, Any]) -> None:
+    async def handle(self, session: CDPSession, event: dict[str, Any]) -> None:
         from playwright.async_api import Error
 
         request = {"requestId": event["requestId"]}
@@ -139,7 +139,7 @@ class SharedBrowser:
         await emit({"url": str(url), "png": png})
         return ProbeResult(reachable=True, coverage=coverage)
 
-    async def _start(self) -> "Browser":
+    async def _start(self) -> Browser:
         async with self._lock:
             if self._driver is None:
                 # On a busy host, the import could block the event loop for long enough to look like a hang.
@@ -150,7 +150,7 @@ class SharedBrowser:
                 self._browser = await self._launch(self._driver)
             return self._browser
 
-    async def _launch(self, driver: "Playwright") -> "Browser":
+    async def _launch(self, driver: Playwright) -> Browser:
         browser = await driver.chromium.launch(
             executable_path=_find_browser(),
             args=FLAGS,
@@ -179,7 +179,7 @@ def _find_browser() -> str:
     raise FileNotFoundError(f"No browser is on PATH. Install {EXECUTABLES[0]}.")
 
 
-async def _capture(browser: "Browser", proxy: EgressProxy, job: ProbeJob, url: Url, deadline: float) -> str:
+async def _capture(browser: Browser, proxy: EgressProxy, job: ProbeJob, url: Url, deadline: float) -> str:
     """Take a screenshot of `url` and return it as a base64 PNG.
 
     Raises `NoScreenshot` if the page cannot be displayed. Any other exception means that the browser failed.
@@ -222,7 +222,7 @@ async def _capture(browser: "Browser", proxy: EgressProxy, job: ProbeJob, url: U
 
 
 class _PageVisit:
-    def __init__(self, page: "Page", proxy: EgressProxy) -> None:
+    def __init__(self, page: Page, proxy: EgressProxy) -> None:
         self._page = page
         self._proxy = proxy
         self._pending: set[Request] = set()
@@ -268,13 +268,13 @@ class _PageVisit:
             return None
         return (self._proxy.blocked | self._proxy.failed).get(f"{url.host}:{url.port}")
 
-    def _on_request(self, request: "Request") -> None:
+    def _on_request(self, request: Request) -> None:
         if request.resource_type not in ("eventsource", "media"):
             self._pending.add(request)
         if request.is_navigation_request() and request.frame == self._page.main_frame:
             self._navigation = request
 
-    def _on_request_done(self, request: "Request") -> None:
+    def _on_request_done(self, request: Request) -> None:
         self._pending.discard(request)
 
     async def _settle(self) -> None:

@@ -65,7 +65,7 @@ def serve_stream(
     try:
         with asyncio.Runner(loop_factory=_choose_loop(tool)) as runner:
             runner.run(_Stream(tool, run_job, sink, on_mark).run(source, cleanup))
-    except* (BrokenPipeError, ConnectionResetError):
+    except* BrokenPipeError, ConnectionResetError:
         code = 1
     return code
 
@@ -123,7 +123,7 @@ class _Stream:
     def _accept(self, line: bytes) -> None:
         try:
             message: JsonValue = _decode(line)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             message = None
         fields = message if isinstance(message, dict) else {}
         cancelled, job_id = fields.get("cancel"), fields.get("job")
@@ -228,12 +228,11 @@ class _Stream:
 
 
 def _decode(line: bytes) -> JsonValue:
-    value: JsonValue
     try:
         value = orjson.loads(line)
     except orjson.JSONDecodeError:
         value = json.loads(line)  # It accepts lone surrogates and NaN, so that their job can be rejected.
-    return value
+    return cast("JsonValue", value)
 
 
 def _encode(message: Mapping[str, object]) -> bytes:

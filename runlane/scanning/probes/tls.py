@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import cache
 from ipaddress import ip_address
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -18,7 +18,6 @@ from cryptography.x509.oid import NameOID, PublicKeyAlgorithmOID
 from runlane.scanning.probes.job import Omissions
 from runlane.scanning.tools.records import MAX_CERTIFICATE_NAMES
 
-_LEGACY_SERVER_CONNECT: Final = 0x4  # OpenSSL's SSL_OP_LEGACY_SERVER_CONNECT
 _EXTENSIONS_TAG, _DNS_NAME_TAG, _IP_ADDRESS_TAG = 0xA3, 0x82, 0x87
 _ALTERNATIVE_NAMES_OID: Final = b"\x55\x1d\x11"
 _KEY_TYPES: Final = {
@@ -51,7 +50,7 @@ def permissive_context(alpn: str | None = None) -> ssl.SSLContext:
     context.verify_mode = ssl.CERT_NONE
     context.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
     context.set_ciphers("DEFAULT:@SECLEVEL=0")
-    context.options |= _LEGACY_SERVER_CONNECT
+    context.options |= ssl.OP_LEGACY_SERVER_CONNECT
     return context
 
 
@@ -62,9 +61,7 @@ def read_session(connection: ssl.SSLObject) -> TlsSession:
 
 def read_issuers(connection: ssl.SSLObject) -> tuple[bytes, ...]:
     """Return the certificates that the server sent after its own."""
-    # The method is public only from Python 3.13 on.
-    chain = cast("Any", connection)._sslobj.get_unverified_chain() or []
-    return tuple(ssl.PEM_cert_to_DER_cert(each.public_bytes()) for each in chain[1:])
+    return tuple(connection.get_unverified_chain()[1:])
 
 
 def find_key_type(session: TlsSession) -> str | None:
@@ -163,6 +160,6 @@ def _is_self_signed(certificate: x509.Certificate) -> bool:
         certificate.verify_directly_issued_by(certificate)
     except InvalidSignature:
         return False
-    except (UnsupportedAlgorithm, TypeError, ValueError):
+    except UnsupportedAlgorithm, TypeError, ValueError:
         return True  # The algorithm is unsupported, so rely on the matching names.
     return True

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from types import MappingProxyType
-from typing import Final, NamedTuple, Self, TypeAlias
+from typing import Final, NamedTuple, Self
 
 from runlane.core.hosts import format_endpoint
 from runlane.scanning.probes.egress import Egress, Scope, target_host
@@ -62,7 +62,7 @@ _NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 _TLS_REFUSAL: Final = re.compile(r"ALERT|TLSV1_|UNSUPPORTED_PROTOCOL")
 """OpenSSL reasons which show that the peer speaks TLS."""
 
-OnEvents: TypeAlias = Callable[[bytes], Awaitable[bool]]
+type OnEvents = Callable[[bytes], Awaitable[bool]]
 """Is given all of an event stream that has arrived so far, and returns whether that is enough."""
 
 

@@ -164,7 +164,7 @@ class UrlReport:
             }
         )
 
-    def conclude(self, crawler: "Crawler") -> ProbeResult:
+    def conclude(self, crawler: Crawler) -> ProbeResult:
         coverage: dict[str, object] = {"prefix": crawler.origin}
         if crawler.hidden:
             coverage["inconclusive"] = sorted(crawler.hidden)

@@ -140,7 +140,7 @@ async def _hash_icon(client: WebClient, response: WebResponse) -> str | None:
         return None
     try:
         favicon = await client.get(url)
-    except (EgressDenied, NoHttpResponse):
+    except EgressDenied, NoHttpResponse:
         return None
     if favicon.status != 200 or favicon.is_html or favicon.is_truncated or not favicon.body:
         return None

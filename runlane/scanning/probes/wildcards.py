@@ -8,14 +8,14 @@ import secrets
 import string
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from runlane.scanning.tools.records import RECORD_TYPES
 
-Records: TypeAlias = Mapping[str, tuple[str, ...]]
+type Records = Mapping[str, tuple[str, ...]]
 """The values of one name by record type."""
 
-Query: TypeAlias = Callable[[str, Sequence[str]], Awaitable[Records | None]]
+type Query = Callable[[str, Sequence[str]], Awaitable[Records | None]]
 """Looks up some record types of a name. Returns None if the lookup failed."""
 
 MAX_ANSWERS: Final = 40

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from enum import StrEnum
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
 from runlane.core.errors import Defect
 from runlane.scanning.tools import records
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Category", "MalformedRecord"]
 
-Record: TypeAlias = SubdomainRecord | PortRecord | HttpRecord | UrlRecord | FindingRecord | ScreenshotRecord
+type Record = SubdomainRecord | PortRecord | HttpRecord | UrlRecord | FindingRecord | ScreenshotRecord
 
 
 class Toolset(StrEnum):
@@ -75,10 +75,10 @@ class RateControl(StrEnum):
 class Probe:
     """The implementation of a scan tool that is written in Python."""
 
-    run_job: "RunJob"
-    schema: "Schema"
+    run_job: RunJob
+    schema: Schema
     """The step options accepted in addition to the common ones."""
-    programs: "tuple[Program, ...]" = ()
+    programs: tuple[Program, ...] = ()
     cleanup: Callable[[], Awaitable[None]] | None = None
     """Runs after the process's last job."""
     uses_uvloop: bool = False
@@ -101,7 +101,7 @@ class Expectation:
     options: Mapping[str, object] = field(default_factory=dict)
     target: Mapping[str, object] = field(default_factory=dict)
     """The fields in which the job's target differs from the lab's website."""
-    runner: "Adapter | None" = None
+    runner: Adapter | None = None
     """Replaces the tool's adapter if that would contact third parties."""
 
 
@@ -118,7 +118,7 @@ class Tool:
     name: str
     category: Category
     fans_out: FanOut
-    runner: "Probe | Adapter"
+    runner: Probe | Adapter
     _: KW_ONLY
     lab: Expectation | None
     timeout_s: float

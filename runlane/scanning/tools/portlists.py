@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from functools import cache, lru_cache
 from itertools import pairwise
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 import yaml
 
@@ -17,7 +17,7 @@ PRINTER_PORTS: Final = range(9100, 9108)
 """Raw printing ports. Scans only connect to them, because a printer would print any data sent there."""
 
 
-Ranges: TypeAlias = tuple[tuple[int, int], ...]
+type Ranges = tuple[tuple[int, int], ...]
 """Inclusive ranges that are sorted and neither overlap nor touch."""
 
 

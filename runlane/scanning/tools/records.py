@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote
 
 from runlane.core.hosts import MalformedHost, normalize_host, normalize_name
@@ -22,8 +22,6 @@ from runlane.scanning.tools.outcomes import MAX_REASON_LENGTH
 from runlane.scanning.tools.portlists import PROTOCOLS
 from runlane.scanning.tools.products import find_build, normalize_service, normalize_software
 from runlane.scanning.tools.urls import MAX_URL_LENGTH, MalformedUrl, Url, parse_url
-
-T = TypeVar("T")
 
 MAX_REVERSE_LOOKUPS: Final = 1_024
 MAX_ZONES: Final = 100
@@ -109,7 +107,7 @@ class Fields:
     values: Mapping[str, JsonValue]
 
     @classmethod
-    def from_raw(cls, raw: object) -> "Fields":
+    def from_raw(cls, raw: object) -> Fields:
         """Wrap a sanitized copy of the JSON object `raw`. Raises `MalformedRecord` if it is not an object."""
         cleaned = sanitize_json(raw)
         if not isinstance(cleaned, dict):
@@ -168,7 +166,7 @@ class Fields:
             return ()
         return tuple([item[:limit] for item in self._items(name, count, str, "strings")])
 
-    def objects(self, name: str, count: int) -> list["Fields"]:
+    def objects(self, name: str, count: int) -> list[Fields]:
         """Return the first `count` JSON objects of the list field `name`, or `[]` if it is missing."""
         return [Fields(item) for item in self._items(name, count, dict, "objects")]
 
@@ -180,7 +178,7 @@ class Fields:
             raise MalformedRecord(f"Field {name!r} must be a list of {label}.")
         return items[:count]
 
-    def child(self, name: str) -> "Fields | None":
+    def child(self, name: str) -> Fields | None:
         """Return the JSON object in the field `name`, or None if the field is missing."""
         value = self.values.get(name)
         if value is None:
@@ -198,7 +196,7 @@ class Fields:
     def url(self, name: str) -> Url:
         return self._parse(name, parse_url)
 
-    def _parse(self, name: str, parse: Callable[[str], T]) -> T:
+    def _parse[T](self, name: str, parse: Callable[[str], T]) -> T:
         value = self.values.get(name)
         if not isinstance(value, str):
             raise MalformedRecord(f"Field {name!r} must be a string.")
@@ -223,7 +221,7 @@ class Fields:
         try:
             time = datetime.fromisoformat(value)
             return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return None
 
 

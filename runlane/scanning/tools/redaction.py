@@ -69,7 +69,7 @@ def redact_record(record: bytes) -> bytes:
         original = orjson.loads(record)
         redacted = redact_value(original)
         return record if redacted == original else orjson.dumps(redacted)
-    except (orjson.JSONDecodeError, orjson.JSONEncodeError, RecursionError):
+    except orjson.JSONDecodeError, orjson.JSONEncodeError, RecursionError:
         return b"{}"  # The merge counts it as malformed.
 
 

@@ -59,7 +59,7 @@ class Url:
         """The root URL, such as `http://app.example.com:8080/`."""
         return f"{self.scheme}://{self.authority}/"
 
-    def join(self, reference: str) -> "Url | None":
+    def join(self, reference: str) -> Url | None:
         """Resolve a link relative to this URL. Return None if the result is not a valid HTTP(S) URL."""
         if len(reference) > 2 * MAX_URL_LENGTH:
             return None

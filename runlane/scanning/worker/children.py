@@ -86,7 +86,7 @@ class _ChildPipes:
         self._is_reading = False
 
     @classmethod
-    async def open(cls) -> tuple["_ChildPipes", tuple[int, int, int]]:
+    async def open(cls) -> tuple[_ChildPipes, tuple[int, int, int]]:
         """Create the stdin, stdout and stderr pipes for a child process.
 
         Returns this process's ends of the pipes, and the file descriptors of the child's ends, which the
@@ -218,7 +218,7 @@ class _PeriodicCall:
 class ChildProcess:
     """A running child process. Leaving its context kills it if necessary and closes its pipes."""
 
-    def __init__(self, connection: "_Connection", child_id: int, spec: ChildSpec, pipes: _ChildPipes) -> None:
+    def __init__(self, connection: _Connection, child_id: int, spec: ChildSpec, pipes: _ChildPipes) -> None:
         self._connection = connection
         self._number = child_id
         self._pipes = pipes
@@ -428,7 +428,7 @@ class Launcher:
         if self._connection is not None:
             await self._connection.close()
 
-    async def _ensure_connected(self) -> "_Connection":
+    async def _ensure_connected(self) -> _Connection:
         async with self._starting:
             if self._connection is None or self._connection.is_lost:
                 if self._connection is not None:

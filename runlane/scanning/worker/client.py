@@ -8,14 +8,13 @@ import asyncio
 import base64
 import hashlib
 import io
-import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict
 from datetime import timedelta
 from functools import partial
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 import aiohttp
 import orjson
@@ -38,9 +37,7 @@ from runlane.core.errors import (
 from runlane.core.proxies import find_proxy
 from runlane.scanning import protocol
 from runlane.scanning.worker.request_groups import RequestGrouper, Response
-from runlane_sdk._transport.tls import ssl_context, system_ca_file
-
-ResultT = TypeVar("ResultT")
+from runlane_sdk._transport.tls import ssl_context
 
 _PREFIX: Final = "/v1/worker"
 _MAX_CONNECTIONS: Final = 16
@@ -271,7 +268,9 @@ class WorkerApi:
         return _parse_object(text) if text else {}
 
 
-async def retry_while_unavailable(call: Callable[[], Awaitable[ResultT]], timeout_s: float) -> ResultT:
+async def retry_while_unavailable[ResultT](
+    call: Callable[[], Awaitable[ResultT]], timeout_s: float
+) -> ResultT:
     """Retry a call with exponential backoff while it raises `Unavailable`.
 
     Raises:
@@ -296,11 +295,8 @@ def new_backoff(max_delay: timedelta = _MAX_DELAY) -> Backoff:
 
 
 def _open_session(timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:
-    context = ssl_context()
-    if context is None and ssl.get_default_verify_paths().cafile is None:
-        context = ssl.create_default_context(cafile=system_ca_file())
     connector = aiohttp.TCPConnector(
-        ssl=context or True, limit=_MAX_CONNECTIONS, keepalive_timeout=_KEEPALIVE_S, use_dns_cache=False
+        ssl=ssl_context(), limit=_MAX_CONNECTIONS, keepalive_timeout=_KEEPALIVE_S, use_dns_cache=False
     )
     return aiohttp.ClientSession(
         connector=connector,

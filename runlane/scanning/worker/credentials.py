@@ -33,7 +33,7 @@ def load_credential(folder: Path) -> SavedCredential | None:
     """Return the saved credential, or None if it is missing or malformed."""
     try:
         raw: object = orjson.loads((folder / CREDENTIAL_FILE).read_bytes())
-    except (FileNotFoundError, orjson.JSONDecodeError):
+    except FileNotFoundError, orjson.JSONDecodeError:
         return None
     match raw:
         case {"worker_id": str(worker_id), "token": str(token)}:

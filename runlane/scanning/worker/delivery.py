@@ -68,7 +68,7 @@ class ResultSender:
                 response = await self._send(package)
             except Unavailable:
                 return delivered
-            except (Unauthenticated, Conflict):
+            except Unauthenticated, Conflict:
                 raise  # The worker was rejected, not the package, so keep the file.
             except Refused as error:
                 log.warning("spooled_results_refused", code=error.code, detail=error.detail)

@@ -5,7 +5,7 @@ This module splits any tool's output into lines. It also parses the JSON Lines o
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final, TypeAlias
+from typing import Final
 
 import orjson
 
@@ -78,7 +78,7 @@ class InvalidLine:
     """An output line of a probe that could not be parsed. It may belong to any running job."""
 
 
-ProbeLine: TypeAlias = TickLine | RecordLine | DoneLine | InvalidLine
+type ProbeLine = TickLine | RecordLine | DoneLine | InvalidLine
 
 
 def append_stderr(error: str, stderr: str) -> str:
@@ -90,7 +90,7 @@ def parse_line(line: bytes) -> ProbeLine:
     """Parse one line of a probe's output. Never raises."""
     try:
         return _parse_message(orjson.loads(line))
-    except (orjson.JSONDecodeError, orjson.JSONEncodeError):  # Encoding fails on deeply nested values.
+    except orjson.JSONDecodeError, orjson.JSONEncodeError:  # Encoding fails on deeply nested values.
         return InvalidLine()
 
 

@@ -117,7 +117,7 @@ def count_polls(queue: AssignedQueue, queues: Sequence[AssignedQueue]) -> int:
     return max(_MIN_POLLS, min(queue.slots // _SLOTS_PER_POLL, share))
 
 
-def _update_api_key(client: "weakref.ref[Client]", token: str) -> None:
+def _update_api_key(client: weakref.ref[Client], token: str) -> None:
     if live_client := client():
         live_client.api_key = token
 

@@ -124,7 +124,7 @@ class ProgramRunner:
     def work_folder(self) -> AbstractAsyncContextManager[Path]:
         return private_folder(self.host.folder)
 
-    def create_execution(self, job: ClaimedJob, timeout_s: float) -> "ProcessExecution":
+    def create_execution(self, job: ClaimedJob, timeout_s: float) -> ProcessExecution:
         return ProcessExecution(
             self.host, self.adapter, f"{self.mark}/{job.job_id}", timeout_s, self.output_bytes
         )

@@ -1,13 +1,13 @@
 """Bulk API requests for a scan worker: concurrent requests are combined to save round trips."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from runlane.core.errors import Refused
 from runlane.core.grouping import Grouper, GroupLimits
 from runlane.scanning.protocol import MAX_BULK_REQUESTS
 
-Response: TypeAlias = Mapping[str, object]
+type Response = Mapping[str, object]
 
 MAX_GROUPED_BYTES: Final = 32_768
 """Larger requests are sent alone, which keeps a group below the API's default request size limit."""

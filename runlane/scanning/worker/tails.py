@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 from runlane.core.errors import Refused, Unavailable
 
@@ -19,7 +19,7 @@ MAX_LINE_BYTES: Final = 2_000
 SUBSCRIPTION_TTL_S: Final = 15.0
 SEND_INTERVAL_S: Final = 0.5
 
-AttemptKey: TypeAlias = tuple[str, int]
+type AttemptKey = tuple[str, int]
 """Job and attempt."""
 
 

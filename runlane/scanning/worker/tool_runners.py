@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeAlias
 
 from runlane.core.errors import Defect, Invalid
 from runlane.scanning.catalog import TOOLS
@@ -19,7 +18,7 @@ from runlane.scanning.worker.containers.job import ContainerRunner
 from runlane.scanning.worker.program_batches import PerJobBatch, SharedProcessBatch
 from runlane.scanning.worker.programs import ProgramHost, ProgramRunner, ToolRunner
 
-BatchFactory: TypeAlias = Callable[[BatchSpec, Callable[[], None]], ToolBatch]
+type BatchFactory = Callable[[BatchSpec, Callable[[], None]], ToolBatch]
 
 
 @dataclass(frozen=True, slots=True)

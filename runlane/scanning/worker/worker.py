@@ -51,7 +51,7 @@ _LEAVE_TIMEOUT_S: Final = 3.0
 
 
 async def run_scan_worker(
-    settings: ScanSettings, stop: asyncio.Event, engine: "ContainerEngine | None" = None
+    settings: ScanSettings, stop: asyncio.Event, engine: ContainerEngine | None = None
 ) -> None:
     """Run a scan worker until `stop` is set, by the caller or at the API's request.
 
@@ -106,13 +106,10 @@ async def run_scan_worker(
             session = _WorkerSession(
                 settings, api, programs, tools, fingerprints, containers, joined, token, incarnation, stop
             )
-            refused: ExceptionGroup[Refused] | None = None
             try:
                 async with _container_cleanup(containers, incarnation):
                     await session.run()
-            except* Refused as refusals:
-                refused = refusals  # Raised below, because Python < 3.11.4 would wrap it in a group here.
-            if refused is not None:
+            except* Refused as refused:
                 raise JoinFailed(
                     f"The API rejected this worker: {_describe_first_error(refused)}"
                 ) from refused
@@ -122,7 +119,7 @@ async def run_scan_worker(
 class _ContainerMode:
     """The container engine and settings of a worker that is allowed to run tools in containers."""
 
-    engine: "ContainerEngine"
+    engine: ContainerEngine
     settings: ContainerSettings
     owner_id: str
 
@@ -136,7 +133,7 @@ class _ContainerMode:
 
 
 async def _prepare_container_mode(
-    settings: ScanSettings, engine: "ContainerEngine | None"
+    settings: ScanSettings, engine: ContainerEngine | None
 ) -> _ContainerMode | None:
     if engine is None or settings.containers is None:
         return None

@@ -150,7 +150,7 @@ async def _run_statement(conn: Connection, sql: str, rows: Sequence[Sequence[obj
     for row in rows:
         if len(row) != len(types):
             raise ValueError(f"The statement {sql!r:.200} takes {len(types)} arguments, not {len(row)}.")
-    await statement.executemany([list(map(_restore_type, row, types)) for row in rows])
+    await statement.executemany([list(map(_restore_type, row, types, strict=True)) for row in rows])
 
 
 def _restore_type(value: object, sql_type: str) -> object:

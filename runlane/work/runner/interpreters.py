@@ -86,5 +86,5 @@ def _matches(project: Path, root: Path, patterns: list[str]) -> bool:
 def _read_pyproject(folder: Path) -> _Pyproject:
     try:
         return _Pyproject.model_validate(tomllib.loads((folder / "pyproject.toml").read_text("utf-8")))
-    except (OSError, ValueError):  # It may be unrelated to the application, and uv reports its errors.
+    except OSError, ValueError:  # It may be unrelated to the application, and uv reports its errors.
         return _Pyproject()

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import structlog
 
@@ -16,13 +16,12 @@ from runlane.core.errors import Unavailable
 from runlane.work.kinds import ProcessLimits
 from runlane.work.runner.process import ChildProcess, Launcher, Program
 
-ProcessT = TypeVar("ProcessT", bound=ChildProcess)
 log = structlog.get_logger(__name__)
 
 _RESTART_DELAYS: Final = (timedelta(milliseconds=100), timedelta(seconds=5))
 
 
-class ProcessPool(Generic[ProcessT]):
+class ProcessPool[ProcessT: ChildProcess]:
     """A pool of reusable processes that run work item handlers. The caller limits how many are in use.
 
     `is_available` is False while processes fail to start, and `start_error` then says why. `on_available` is

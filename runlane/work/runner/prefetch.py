@@ -11,13 +11,11 @@ import time
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 from uuid import UUID
 
 from runlane.work.model import queue_key
 from runlane.work.runner.in_flight import InFlightItem
-
-GroupT = TypeVar("GroupT")
 
 WINDOW_S: Final = 0.1
 """An attempt is quick if it ends within this time."""
@@ -144,7 +142,7 @@ def _get_queue(item: InFlightItem) -> str:
     return queue_key(item.claimed.workspace_id, item.claimed.queue)
 
 
-def _take_turns(
+def _take_turns[GroupT](
     items: Iterable[InFlightItem], get_group: Callable[[InFlightItem], GroupT], recent: Iterable[GroupT]
 ) -> list[InFlightItem]:
     """Interleave the groups, beginning with the least recently served. Each keeps the order of its items."""
@@ -158,7 +156,7 @@ def _take_turns(
     return sorted(order, key=order.__getitem__)
 
 
-def _mark_served(recent: dict[GroupT, None], group: GroupT) -> None:
+def _mark_served[GroupT](recent: dict[GroupT, None], group: GroupT) -> None:
     recent.pop(group, None)
     recent[group] = None
     if len(recent) > MAX_RECENT:

@@ -81,7 +81,7 @@ class RestClient:
             headers={"Authorization": f"Bearer {self._api_key}"},
             timeout=httpx2.Timeout(30.0, connect=5.0),
             trust_env=not is_local,  # Bypass configured proxies for loopback.
-            verify=ssl_context() or True,
+            verify=ssl_context(),
         )
 
     def __enter__(self) -> Self:

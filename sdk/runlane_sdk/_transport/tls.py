@@ -4,6 +4,7 @@ The system's CAs are trusted by default. `SSL_CERT_FILE` replaces them, and `RUN
 """
 
 import os
+import sys
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -30,8 +31,8 @@ def system_ca_file() -> str | None:
     return ssl.get_default_verify_paths().cafile or next(filter(os.path.isfile, _SYSTEM_FILES), None)
 
 
-def ssl_context() -> "ssl.SSLContext | None":
-    """Return the process's shared TLS client context, or None if no custom CA file is configured.
+def ssl_context() -> "ssl.SSLContext":
+    """Return the process's shared TLS client context.
 
     Do not modify the context. It is cached because loading CA certificates takes tens of milliseconds.
     """
@@ -39,23 +40,32 @@ def ssl_context() -> "ssl.SSLContext | None":
 
 
 @cache
-def _shared_context(*_cache_key: str | None) -> "ssl.SSLContext | None":
+def _shared_context(*_cache_key: str | None) -> "ssl.SSLContext":
     return create_ssl_context()
 
 
-def create_ssl_context() -> "ssl.SSLContext | None":
+def create_ssl_context() -> "ssl.SSLContext":
     """Create a TLS client context that trusts the CAs in `RUNLANE_CA_FILE` as well as the default ones.
 
-    Returns None if neither `RUNLANE_CA_FILE` nor `SSL_CERT_FILE` is set.
+    It verifies the chain, the dates and the host name. Like gRPC, PostgreSQL and curl, it does not demand the
+    extensions that RFC 5280 prescribes, although Python 3.13 and later do by default. A private CA that was
+    made with `openssl req -x509` lacks one.
 
     Raises:
         NotConfigured: `RUNLANE_CA_FILE` is unreadable or contains no certificate.
     """
-    if not _is_customized():
-        return None
     import ssl
 
-    context = ssl.create_default_context()
+    if _is_customized() or sys.platform == "linux":
+        context = ssl.create_default_context()
+        has_bundle = os.environ.get("SSL_CERT_FILE") or ssl.get_default_verify_paths().cafile
+        if not has_bundle and (bundle := system_ca_file()):
+            context.load_verify_locations(bundle)
+    else:
+        import httpx2
+
+        context = httpx2.create_ssl_context()  # It can ask the trust store of macOS or Windows.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     try:
         if path := ca_file():
             context.load_verify_locations(path)

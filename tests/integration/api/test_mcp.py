@@ -61,7 +61,7 @@ def queue(pool: Pool, caller: Caller) -> QueueHarness:
 
 
 @asynccontextmanager
-async def agent(key: str, *urls: str, mode: Literal["auto", "legacy"] = "auto") -> AsyncIterator["Client"]:
+async def agent(key: str, *urls: str, mode: Literal["auto", "legacy"] = "auto") -> AsyncIterator[Client]:
     """Connect an MCP client. The `legacy` mode uses the initialization handshake."""
     from mcp import Client
     from mcp.client.streamable_http import streamable_http_client
@@ -74,7 +74,7 @@ async def agent(key: str, *urls: str, mode: Literal["auto", "legacy"] = "auto") 
         yield client
 
 
-async def call_tool(client: "Client", tool: str, **arguments: object) -> Any:
+async def call_tool(client: Client, tool: str, **arguments: object) -> Any:
     """Call a tool and return its result."""
     result = await client.call_tool(tool, arguments)
     assert not result.is_error, result.content
@@ -82,7 +82,7 @@ async def call_tool(client: "Client", tool: str, **arguments: object) -> Any:
     return result.structured_content
 
 
-async def call_failing_tool(client: "Client", tool: str, **arguments: object) -> dict[str, Any]:
+async def call_failing_tool(client: Client, tool: str, **arguments: object) -> dict[str, Any]:
     """Call a tool that must fail and return its problem document."""
     result = await client.call_tool(tool, arguments)
     assert result.is_error, result.structured_content

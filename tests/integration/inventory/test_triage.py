@@ -58,7 +58,7 @@ async def list_finding_ids(caller: Caller) -> list[str]:
 
 
 async def get_finding(caller: Caller, finding_id: str) -> dict[str, object]:
-    found = (await caller.http.get("/v1/findings?status=any")).json()["items"]
+    found: list[dict[str, object]] = (await caller.http.get("/v1/findings?status=any")).json()["items"]
     return next(item for item in found if item["id"] == finding_id)
 
 

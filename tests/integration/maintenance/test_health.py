@@ -1,6 +1,7 @@
 """Health checks name partial failures, and processes stop while a server is unreachable."""
 
 import asyncio
+import contextlib
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
@@ -230,10 +231,8 @@ async def test_worker_stops_while_waiting_for_a_server(
     stop = asyncio.Event()
     asyncio.get_running_loop().call_later(0.2, stop.set)
 
-    try:
+    with contextlib.suppress(StoppedDuringStartup):
         await run(settings.model_copy(update=unreachable), stop)
-    except* StoppedDuringStartup:
-        pass
 
     assert stop.is_set()
 

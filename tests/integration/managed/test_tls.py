@@ -75,7 +75,7 @@ async def reach_temporal(settings: Settings) -> tuple[bool, bool]:
     try:
         client = await temporal.connect(config, lazy=True)
         await client.workflow_service.get_system_info(GetSystemInfoRequest())
-    except (RuntimeError, RPCError):
+    except RuntimeError, RPCError:
         return False, is_raw_ok
     return True, is_raw_ok
 

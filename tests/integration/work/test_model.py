@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Coroutine, Iterator, Sequence
 from dataclasses import replace
 from itertools import product
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 import pytest
@@ -44,7 +44,6 @@ from tests.support.work.work_queue_harness import KIND, LEASES, OTHER_KIND, Queu
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.invariant]
 
-T = TypeVar("T")
 
 STEPS: Final = int(os.environ.get("WORK_MODEL_STEPS", "300"))
 STEPS_PER_EXAMPLE: Final = 50
@@ -88,7 +87,7 @@ class WorkQueue(RuleBasedStateMachine):
         self.keys: dict[tuple[UUID, str], UUID] = {}
         self.run(self.pool.execute(_EMPTY))
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         # `Runner.run` would replace and restore the SIGINT handler, which takes longer than most statements.
         return self.runner.get_loop().run_until_complete(coroutine)
 

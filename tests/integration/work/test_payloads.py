@@ -66,7 +66,7 @@ def is_same(one: object, other: object) -> bool:
         case (dict(), dict()):
             return one.keys() == other.keys() and all(is_same(one[key], other[key]) for key in one)
         case (list(), list()):
-            return len(one) == len(other) and all(map(is_same, one, other))
+            return len(one) == len(other) and all(map(is_same, one, other, strict=True))
         case (int(), float()):
             return float(one) == other
         case _:

@@ -41,9 +41,9 @@ def notify(event: VulnerabilityDetected) -> None: ...
 def escalate(event: WorkItemFailed) -> None: ...
 
 
-async def deploy(pool: Pool, worker: str, **options: Any) -> None:
+async def deploy(pool: Pool, worker: str, name: str = "report", **options: Any) -> None:
     async with pool.acquire() as conn:
-        await register_kinds(conn, [WorkKind(**{"name": "report"} | options, payload=Payload)], worker)
+        await register_kinds(conn, [WorkKind(name=name, **options, payload=Payload)], worker)
         await mark_stopped(conn, worker)
 
 

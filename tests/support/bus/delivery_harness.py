@@ -103,7 +103,7 @@ class DeliveryHarness:
     workspace_id: UUID
     keyring: Keyring
     activities: DeliveryActivities
-    numbers: "count[int]" = field(default_factory=lambda: count(1))
+    numbers: count[int] = field(default_factory=lambda: count(1))
 
     async def add_webhook(
         self,

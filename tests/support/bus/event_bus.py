@@ -103,7 +103,7 @@ class SupervisedTask:
     async def kill(self) -> None:
         """Cancel the task and wait for it to end."""
         while not self.task.done():
-            # Cancel repeatedly, because `asyncio.wait_for` can swallow a cancellation in Python 3.11.
+            # Cancel repeatedly, because a library can swallow a cancellation.
             self.task.cancel()
             await asyncio.wait([self.task], timeout=1)
 

@@ -38,7 +38,7 @@ class RedisServer:
         try:
             async with stream.connect(self.url) as client:
                 return bool(await client.ping())
-        except (OSError, RedisError):
+        except OSError, RedisError:
             return False
 
     async def kill(self) -> None:

@@ -54,7 +54,7 @@ class InlineEngine:
 
     @classmethod
     @contextmanager
-    def open(cls) -> Iterator["InlineEngine"]:
+    def open(cls) -> Iterator[InlineEngine]:
         with patch.dict(DECLARED), patch.dict(WorkHandler.by_name):
             try:
                 yield cls()

@@ -40,7 +40,7 @@ class Default(Enum):
 class Type:
     name: str
     """A key of `_VALUES`, the enum `Tier`, a model or `list`."""
-    element: "Type | None" = None
+    element: Type | None = None
     limit: int | None = None
     """The maximum of an `int`, or the maximum length of a `str`."""
     is_nullable: bool = False

@@ -46,7 +46,7 @@ def load_pattern(name: str) -> Workflow[Any]:
     return workflow
 
 
-async def start_with_input(harness: RunHarness, example: "Example") -> UUID:
+async def start_with_input(harness: RunHarness, example: Example) -> UUID:
     request = RunRequest(
         harness.workspace_id,
         example.definition.name,
@@ -61,7 +61,7 @@ async def start_with_input(harness: RunHarness, example: "Example") -> UUID:
         return (await start_run(conn, await resolve_request(conn, request))).run_id
 
 
-async def start_by_schedule(harness: RunHarness, example: "Example") -> UUID:
+async def start_by_schedule(harness: RunHarness, example: Example) -> UUID:
     audit = AuditContext(may_enqueue=True)
     run = {"definition": example.definition.name, "config": {}, "scope": {}, "priority": "normal"}
     spec = {"cron": "0 6 1 1 *", "time_zone": "UTC", "jitter_s": 0, "overlap": "skip", "catch_up_s": 60}
@@ -77,7 +77,7 @@ async def start_by_schedule(harness: RunHarness, example: "Example") -> UUID:
     return fired.run_id
 
 
-async def start_by_events(harness: RunHarness, example: "Example") -> UUID:
+async def start_by_events(harness: RunHarness, example: Example) -> UUID:
     """Emit the definition's event twice, and return the second run. With a key, it follows the first."""
     workspace_id, definition = harness.workspace_id, example.definition
     event = ApplicationEmitted(name=definition.on[0].types[0].partition(":")[2], data=dict(example.input))
@@ -107,7 +107,7 @@ class Example:
     results: Mapping[str, object]
     """For each step, its result if it ran once and completed, and otherwise its status."""
     input: Mapping[str, object] = field(default_factory=dict)
-    start: Callable[[RunHarness, "Example"], Awaitable[UUID]] = start_with_input
+    start: Callable[[RunHarness, Example], Awaitable[UUID]] = start_with_input
 
     @property
     def definition(self) -> Definition:

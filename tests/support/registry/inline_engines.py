@@ -32,7 +32,7 @@ class HeldTasks:
     """The fixture's engine with a worker that starts every task, and ends it only when it is told to."""
 
     def __init__(self) -> None:
-        clock = InlineQueue(asyncio.run)  # type: ignore[arg-type]
+        clock = InlineQueue(asyncio.run)
         clock.freeze_time()
         self.store = RunStore(clock)
         self.api = InlineApi(self.store, run_task=lambda _: False)
@@ -90,7 +90,7 @@ class InlineEngine:
         self._held.store.definitions["t"] = read_definition(definition)
         self._follow(self._held.require("runs", definition="t"))
 
-    async def start_again(self) -> "InlineEngine":
+    async def start_again(self) -> InlineEngine:
         newer = InlineEngine(self._held)
         newer._follow(self._held.require("runs?reuse=false", definition="t"))
         return newer

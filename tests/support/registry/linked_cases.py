@@ -34,7 +34,7 @@ class Place(NamedTuple):
     def build_child_path(self, step_id: str, element: int) -> str:
         return f"{self.path}{self.round}.{step_id}.{element}/"
 
-    def list_callers(self) -> Iterator[tuple["Place", str]]:
+    def list_callers(self) -> Iterator[tuple[Place, str]]:
         """Yield the place and the step of each ancestor, beginning with the root."""
         path = ""
         for part in self.path.split("/")[:-1]:
@@ -51,7 +51,7 @@ class Drawn:
     rounds: int
     """The length of its chain, or 1 if it does not repeat."""
     jobs: dict[str, Any] = field(default_factory=dict)
-    children: dict[str, "Drawn"] = field(default_factory=dict)
+    children: dict[str, Drawn] = field(default_factory=dict)
 
     @property
     def has_pivot(self) -> bool:
@@ -68,7 +68,7 @@ class Drawn:
         below = sum(len(self.list_elements(key)) * each.count_tasks() for key, each in self.children.items())
         return self.rounds * (own + below)
 
-    def list_family(self) -> list["Drawn"]:
+    def list_family(self) -> list[Drawn]:
         """Return its descendants and then itself, which is the order in which they can be saved."""
         return [*(each for child in self.children.values() for each in child.list_family()), self]
 
@@ -79,7 +79,7 @@ class Drawn:
     def list_elements(self, step_id: str) -> list[int]:
         return ELEMENTS if "for_each" in self.jobs[step_id] else [0]
 
-    def find_workflow(self, place: Place) -> "Drawn":
+    def find_workflow(self, place: Place) -> Drawn:
         """Return the workflow that runs at a place in this root's family."""
         drawn = self
         for _, step_id in place.list_callers():

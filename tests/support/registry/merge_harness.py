@@ -55,7 +55,7 @@ class MergeHarness:
     number: int = field(default=0)
 
     @classmethod
-    async def create(cls, pool: Pool, domain: str = "lab.test", host: str = "app.lab.test") -> "MergeHarness":
+    async def create(cls, pool: Pool, domain: str = "lab.test", host: str = "app.lab.test") -> MergeHarness:
         """Create the workspace. `host` has the address 127.7.0.3."""
         workspace_id = await insert_workspace(pool, "w")
         harness = cls(pool, workspace_id, uuid4(), uuid4(), uuid4())

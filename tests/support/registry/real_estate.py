@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 import orjson
@@ -43,7 +43,6 @@ from tests.support.servers.daemons import require_program, run_daemon, run_nsd
 from tests.support.servers.nginx import write_files
 from tests.support.waiting import until
 
-T = TypeVar("T")
 Server = Callable[[Path, str], AbstractContextManager[object]]
 """Starts a server in a folder, on an address."""
 
@@ -113,7 +112,7 @@ class RealEstate:
     def address(self, label: str) -> str:
         return f"127.9.{self.hosts[label].subnet}.{list(self.hosts).index(label) + 1}"
 
-    async def call(self, function: Callable[..., T], *arguments: object) -> T:
+    async def call[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Call a function inside the namespace."""
         return await asyncio.wrap_future(self.threads.submit(function, *arguments))
 

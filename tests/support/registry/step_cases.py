@@ -66,7 +66,7 @@ class Engine(Protocol):
 
     async def start(self, jobs: dict[str, Any], *, reuse: bool = False) -> None: ...
 
-    async def start_again(self) -> "Engine":
+    async def start_again(self) -> Engine:
         """Start a newer run with the same key, and return the engine that follows that run."""
 
     async def settle(self) -> State:

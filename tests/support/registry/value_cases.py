@@ -34,7 +34,7 @@ class Color(Enum):
 class Node(BaseModel):
     pay: Decimal = Field(alias="Pay")
     data: bytes = b"abcd"
-    kids: list["Node"] = []
+    kids: list[Node] = []
 
 
 @dataclass

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import TypeVar
 
 import pytest
 from google.protobuf.message import Message
@@ -26,7 +25,6 @@ from tests.support.scanner.worker_host import IDLE_HEARTBEAT, JoinedWorker, join
 
 SERVICE = "/temporal.api.workflowservice.v1.WorkflowService/"
 HEARTBEAT_INTERVAL_S = 2.0
-ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +50,7 @@ class RawGatewayClient:
         method: aio.UnaryUnaryMultiCallable[bytes, bytes] = self.channel.unary_unary(path)
         return await method(request, timeout=timeout_s, metadata=tuple(metadata))
 
-    async def call(
+    async def call[ResponseT: Message](
         self, method: str, request: Message, response_type: type[ResponseT], timeout_s: float = 20
     ) -> ResponseT:
         """Call a method of the workflow service."""

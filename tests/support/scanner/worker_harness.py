@@ -5,7 +5,7 @@ import os
 import socket
 import sys
 from collections.abc import AsyncIterator, Awaitable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from uuid import UUID
@@ -67,10 +67,8 @@ async def run_core_services(settings: Settings) -> AsyncIterator[None]:
     stop = asyncio.Event()
 
     async def serve(service: Awaitable[None]) -> None:
-        try:
+        with suppress(StoppedDuringStartup):  # A skipped test ends before its services have started.
             await service
-        except* StoppedDuringStartup:  # A test that is skipped ends before its services have started.
-            pass
 
     tasks = [asyncio.create_task(serve(run(settings, stop))) for run in (run_core, run_results)]
     try:
@@ -214,7 +212,7 @@ class WorkerHarness:
         async def is_closed() -> bool:
             try:
                 return await self.run_status(run_id) in {"completed", "failed", "cancelled"}
-            except (asyncpg.PostgresError, asyncpg.InterfaceError, OSError):
+            except asyncpg.PostgresError, asyncpg.InterfaceError, OSError:
                 return False  # The test may have just killed PostgreSQL.
 
         await until(is_closed, wait_s)

@@ -46,7 +46,7 @@ async def joined_host(
 @asynccontextmanager
 async def open_stream(
     harness: WorkerHarness, host: JoinedWorker
-) -> AsyncIterator["asyncio.Queue[Mapping[str, object]]"]:
+) -> AsyncIterator[asyncio.Queue[Mapping[str, object]]]:
     """Open a worker's control stream and yield a queue of its messages."""
     messages: asyncio.Queue[Mapping[str, object]] = asyncio.Queue()
 
@@ -67,7 +67,7 @@ async def open_stream(
         await asyncio.wait([reading])
 
 
-async def next_message(messages: "asyncio.Queue[Mapping[str, object]]", key: str) -> object:
+async def next_message(messages: asyncio.Queue[Mapping[str, object]], key: str) -> object:
     async with asyncio.timeout(WAIT_S):
         while key not in (message := await messages.get()):
             pass

@@ -59,7 +59,7 @@ class Gitea:
         assert response.is_success, response.text
         return response.content and response.json()
 
-    def add_repository(self) -> "Repository":
+    def add_repository(self) -> Repository:
         return Repository(self, self.call("POST", "/user/repos", name=uuid4().hex[:8])["full_name"])
 
 

@@ -20,15 +20,21 @@ class Identity:
 
 
 class Authority:
-    """An authority whose certificate is in `ca_file`. Its certificates pass OpenSSL's strict checks."""
+    """An authority whose certificate is in `ca_file`.
 
-    def __init__(self, folder: Path) -> None:
+    Its certificates pass OpenSSL's strict checks, unless it `is_homemade`. Then it states no key usage, like
+    one from `openssl req -x509`.
+    """
+
+    def __init__(self, folder: Path, *, is_homemade: bool = False) -> None:
         folder.mkdir(exist_ok=True)
         self.ca_file = folder / "ca.pem"
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name.from_rfc4514_string(f"CN=Test CA {x509.random_serial_number()}")
         usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
-        builder = self._builder(self._name, self._key).add_extension(usage, critical=True)
+        builder = self._builder(self._name, self._key)
+        if not is_homemade:
+            builder = builder.add_extension(usage, critical=True)
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         self.ca_file.write_bytes(builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM))
 

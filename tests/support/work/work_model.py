@@ -72,7 +72,7 @@ class QueueModel:
     def snapshot(self) -> dict[UUID, tuple[object, ...]]:
         return {item.id: item.snapshot for item in self.items.values()}
 
-    def copy(self) -> "QueueModel":
+    def copy(self) -> QueueModel:
         items = {
             item.id: replace(item, open_deps=set(item.open_deps), lost_by=list(item.lost_by))
             for item in self.items.values()

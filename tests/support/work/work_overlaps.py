@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import permutations
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 from runlane.bridge.bus.audit import AuditContext
@@ -34,14 +34,12 @@ from tests.support.waiting import until
 from tests.support.work.work_model import IssuedClaim, ModelItem, QueueModel
 from tests.support.work.work_queue_harness import LEASES, claimed_ids, item
 
-ResultT = TypeVar("ResultT")
-
 _FREE: Final = "SELECT id FROM work_items FOR NO KEY UPDATE SKIP LOCKED"
 _IS_BLOCKED: Final = "SELECT pg_blocking_pids($1) <> '{}'"
 
 
 @dataclass(frozen=True, slots=True)
-class QueueOperation(Generic[ResultT]):
+class QueueOperation[ResultT]:
     """A queue operation. `run` applies it to the database; `agrees` applies it to the model and compares.
 
     `agrees` also receives the items that were unlocked, because claiming, renewing and archiving skip others.

@@ -93,7 +93,7 @@ class QueueHarness:
             return await fail_attempts(conn, [AttemptFailure(ref, **fields) for ref in refs])
 
     async def snooze(self, *refs: ClaimRef, **changes: Any) -> list[ReportResult]:
-        times = {"delay": timedelta(hours=1), "snooze_limit": timedelta(days=1)}
+        times: dict[str, Any] = {"delay": timedelta(hours=1), "snooze_limit": timedelta(days=1)}
         return await self.fail(*refs, reason=SNOOZE_LIMIT, had_no_effect=True, **(times | changes))
 
     async def renew(self, *refs: ClaimRef, lease: timedelta = DEFAULT_LEASE, **changes: Any) -> set[UUID]:

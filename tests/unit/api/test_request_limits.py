@@ -43,7 +43,7 @@ def test_client_address(host: str, expected: str) -> None:
 
 
 async def test_stream_of_a_busy_workspace_ends_cleanly() -> None:
-    async def events() -> AsyncGenerator[bytes, None]:
+    async def events() -> AsyncGenerator[bytes]:
         yield b"first"
         raise RateLimited("Busy.", 1, code="workspace.busy")
 

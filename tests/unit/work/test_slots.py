@@ -48,4 +48,5 @@ def test_reservation_leaves_a_slot_for_other_work(total: int, extraction: int) -
     ],
 )
 def test_slots_follow_the_settings(chosen: dict[str, Any], slots: WorkerSlots) -> None:
-    assert choose_slots(Settings.model_construct(**({"work_apps": "shop"} | chosen))) == slots
+    values: dict[str, Any] = {"work_apps": "shop"} | chosen
+    assert choose_slots(Settings.model_construct(**values)) == slots

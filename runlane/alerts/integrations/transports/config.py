@@ -1,7 +1,7 @@
 """Validation of integrations' configurations and secrets. Errors never include the submitted values."""
 
 from collections.abc import Mapping
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, StringConstraints, ValidationError, ValidationInfo
 
@@ -15,10 +15,6 @@ class TransportConfig(BaseModel):
     """The base class of the pydantic models for an integration's configuration and secrets."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", hide_input_in_errors=True)
-
-
-ConfigT = TypeVar("ConfigT", bound=BaseModel)
-SecretsT = TypeVar("SecretsT", bound=BaseModel)
 
 
 def _check_egress(url: str, info: ValidationInfo) -> str:
@@ -40,7 +36,7 @@ Credential = Annotated[str, StringConstraints(pattern=r"^[!-~]+$", max_length=1_
 """A token that is safe in an HTTP header: printable ASCII without spaces."""
 
 
-class BaseTransport(Generic[ConfigT, SecretsT]):
+class BaseTransport[ConfigT: BaseModel, SecretsT: BaseModel]:
     """The base class of transports.
 
     It validates the integration's settings. A subclass sets `config_model` and `secrets_model`, and

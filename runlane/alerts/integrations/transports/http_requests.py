@@ -164,7 +164,7 @@ def parse_retry_after(text: str, now: datetime) -> float | None:
     try:
         moment = parsedate_to_datetime(text)
         wait_s = (moment if moment.tzinfo else moment.replace(tzinfo=UTC)) - now
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return min(max(wait_s.total_seconds(), 0.0), MAX_RETRY_AFTER_S)
 

@@ -21,7 +21,6 @@ from runlane.alerts.integrations.transports.config import BaseUrl, Credential, T
 from runlane.alerts.integrations.transports.http_requests import OutboundResponse
 from runlane.alerts.integrations.transports.tickets import (
     PAGE_SIZE,
-    ModelT,
     TicketContent,
     TrackerClient,
     TrackerError,
@@ -186,7 +185,9 @@ class LinearTracker:
             )
         await self._execute(_MOVE, {"id": ticket.key, "state": states[0].id}, _Reply)
 
-    async def _execute(self, query: str, variables: Mapping[str, object], model: type[ModelT]) -> ModelT:
+    async def _execute[ModelT: BaseModel](
+        self, query: str, variables: Mapping[str, object], model: type[ModelT]
+    ) -> ModelT:
         response = await self._client.request(
             "POST", self._config.api_url, {"query": query.strip(), "variables": variables}
         )

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import orjson
 from httpx2 import AsyncClient
@@ -26,7 +26,7 @@ from runlane.alerts.integrations.model import (
     Ticket,
     get_triage_effect,
 )
-from runlane.alerts.integrations.transports.config import BaseTransport, ConfigT, SecretsT
+from runlane.alerts.integrations.transports.config import BaseTransport
 from runlane.alerts.integrations.transports.formatting import (
     COMMAND_LABEL,
     LINK_TEXT,
@@ -74,7 +74,6 @@ _MISSING: Final = (301, 404, 410)
 _CREATING: Final = (DETECTED, REOPENED, TICKET_REQUESTED)
 _COMMENTED: Final = (REOPENED, CLOSED, CLEARED, TRIAGED, TICKET_RETESTED)
 _NON_MARKER_CHARACTER: Final = re.compile(r"[^A-Za-z0-9-]")
-ModelT = TypeVar("ModelT", bound=BaseModel)
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,12 +147,14 @@ class TrackerClient:
     sensitive: tuple[str, ...] = field(repr=False)
     to_result: Callable[[OutboundResponse, datetime], SendResult] = OutboundResponse.to_result
 
-    async def fetch(self, method: str, url: str, body: object, model: type[ModelT]) -> ModelT:
+    async def fetch[ModelT: BaseModel](
+        self, method: str, url: str, body: object, model: type[ModelT]
+    ) -> ModelT:
         """Send a request to the issue tracker, and parse the response into a pydantic model."""
         response = await self.request(method, url, body)
         return parse_response(model, response.body)
 
-    async def fetch_ticket(self, url: str, model: type[ModelT]) -> ModelT | None:
+    async def fetch_ticket[ModelT: BaseModel](self, url: str, model: type[ModelT]) -> ModelT | None:
         """Get one ticket, or None if it does not exist at this URL."""
         try:
             return await self.fetch("GET", url, None, model)
@@ -176,7 +177,7 @@ class TrackerClient:
         return response
 
 
-def parse_response(model: type[ModelT], body: bytes) -> ModelT:
+def parse_response[ModelT: BaseModel](model: type[ModelT], body: bytes) -> ModelT:
     """Parse an issue tracker's response into `model`, or raise `EndpointUnreachable` if it does not fit."""
     try:
         return model.model_validate_json(body)
@@ -187,7 +188,7 @@ def parse_response(model: type[ModelT], body: bytes) -> ModelT:
         ) from None
 
 
-class TicketTransport(BaseTransport[ConfigT, SecretsT]):
+class TicketTransport[ConfigT: BaseModel, SecretsT: BaseModel](BaseTransport[ConfigT, SecretsT]):
     def __init__(
         self,
         policy: EgressPolicy,

@@ -55,7 +55,7 @@ class WebhookSecrets(RootModel[Annotated[dict[HeaderName, HeaderValue], Field(ma
     model_config = ConfigDict(frozen=True, hide_input_in_errors=True)
 
     @model_validator(mode="after")
-    def _reject_duplicates(self) -> "WebhookSecrets":
+    def _reject_duplicates(self) -> WebhookSecrets:
         if len({name.lower() for name in self.root}) < len(self.root):
             raise ValueError("Header names must be unique, ignoring case.")
         return self

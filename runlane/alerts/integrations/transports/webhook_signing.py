@@ -28,7 +28,7 @@ def decode_signing_key(key: str) -> bytes:
     encoded = key.removeprefix(KEY_PREFIX)
     try:
         decoded = base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         decoded = b""  # rejected below, because this exception might include the key
     if encoded == key or not MIN_KEY_BYTES <= len(decoded) <= MAX_KEY_BYTES:
         raise MalformedKey(

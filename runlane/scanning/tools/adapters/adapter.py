@@ -7,7 +7,7 @@ validated so that they cannot start with a hyphen.
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Protocol, TypeAlias, cast
+from typing import Final, Protocol, cast
 
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import MalformedHost, normalize_host
@@ -18,7 +18,7 @@ from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.portlists import MalformedPorts, parse_ports
 from runlane.scanning.tools.records import MAX_KNOWN_NAMES, Fields, MalformedRecord
 
-RawRecord: TypeAlias = Mapping[str, object]
+type RawRecord = Mapping[str, object]
 """A record in its category's format that has not been validated yet."""
 
 GIB: Final = 1024**3
@@ -123,7 +123,7 @@ class ToolContext:
     """The step's or else the system's DNS server as `address:port`. The programs default to public ones."""
 
 
-Stage: TypeAlias = Callable[[ToolJob, ToolOptions, ToolContext], tuple[Command, OutputReader]]
+type Stage = Callable[[ToolJob, ToolOptions, ToolContext], tuple[Command, OutputReader]]
 
 
 @dataclass(frozen=True, slots=True)

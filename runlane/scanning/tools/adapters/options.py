@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Annotated, Any, Final, Literal, TypeAlias
+from typing import Annotated, Any, Final, Literal
 
 from pydantic import AfterValidator, ConfigDict, Field, TypeAdapter, ValidationError
 
@@ -34,8 +34,8 @@ _KEY: Final = re.compile(r"[\x21-\x7e]{1,1000}")
 It has no whitespace, because subfinder expands words that resemble environment variables.
 """
 
-OptionType: TypeAlias = TypeAdapter[object]
-Schema: TypeAlias = Mapping[str, OptionType]
+type OptionType = TypeAdapter[object]
+type Schema = Mapping[str, OptionType]
 
 
 def validate_provider_keys(value: object) -> None:

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from ipaddress import ip_network
-from typing import Final, TypeAlias
+from typing import Final
 
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import is_under
@@ -50,7 +50,7 @@ _SAMPLE_ALPHABETS: Final = (string.ascii_lowercase, string.digits + "abcdef") * 
 """One random label per alphabet is resolved under each parent. Some wildcards only match letters."""
 _KEYS_FILE: Final = "providers.yaml"
 
-_Records: TypeAlias = Mapping[str, Sequence[str]]
+type _Records = Mapping[str, Sequence[str]]
 
 
 def find_names(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Command, OutputReader]:

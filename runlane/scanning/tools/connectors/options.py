@@ -6,7 +6,7 @@ substituted value must not start with a hyphen, so a target can never be mistake
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Annotated, Final, Literal, TypeAlias
+from typing import Annotated, Final, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, field_validator
 
@@ -89,7 +89,7 @@ class PortsOption(StrictModel):
     type: Literal["ports"]
 
 
-Option: TypeAlias = IntegerOption | ChoiceOption | FlagOption | PortsOption
+type Option = IntegerOption | ChoiceOption | FlagOption | PortsOption
 
 _MODELS: Final[Mapping[str, type[Option]]] = {
     "integer": IntegerOption,

@@ -9,7 +9,7 @@ import socket
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 import docker
 from docker.errors import APIError, DockerException, ImageNotFound
@@ -32,8 +32,6 @@ _CONFLICT: Final = 409
 _SERVER_ERROR: Final = 500
 _REMOVING: Final = "removing"
 _TCP: Final = "tcp://"
-
-_T = TypeVar("_T")
 
 
 def build_create_request(spec: ContainerSpec) -> dict[str, object]:
@@ -167,8 +165,8 @@ class ContainerEngine:
         response = await self._call(self._client.containers, all=True, filters={"label": filters})
         return [str(container["Id"]) for container in response]
 
-    async def _call(self, call: Callable[..., _T], *args: object, **kwargs: object) -> _T:
-        def translated() -> _T:
+    async def _call[T](self, call: Callable[..., T], *args: object, **kwargs: object) -> T:
+        def translated() -> T:
             with _translate_errors():
                 return call(*args, **kwargs)
 
@@ -209,10 +207,10 @@ def _connect(url: str, connections: int) -> docker.APIClient:
         return _Client(base_url=url, timeout=_CALL_TIMEOUT_S, max_pool_size=connections, tls=tls)
 
 
-def _inspect_or_none(call: Callable[[str], _T], name: str) -> _T | None:
+def _inspect_or_none[T](call: Callable[[str], T], name: str) -> T | None:
     try:
         return call(name)
-    except (ImageNotFound, DockerNotFound):
+    except ImageNotFound, DockerNotFound:
         return None
 
 

@@ -42,7 +42,7 @@ def load_owner_id(state_dir: Path) -> str:
     return file.read_text(encoding="ascii")
 
 
-async def prepare_engine(engine: "ContainerEngine", settings: ContainerSettings, owner_id: str) -> None:
+async def prepare_engine(engine: ContainerEngine, settings: ContainerSettings, owner_id: str) -> None:
     """Prepare the container engine when a worker starts.
 
     This checks that the container network is isolated from the host, and removes containers left over from
@@ -108,7 +108,7 @@ class ContainerSlots:
 class ContainerHost:
     """Container resources shared by all batches of a worker."""
 
-    engine: "ContainerEngine"
+    engine: ContainerEngine
     settings: ContainerSettings
     slots: ContainerSlots
     labels: Mapping[str, str]

@@ -52,7 +52,7 @@ class ContainerRunner:
     def work_folder(self) -> AbstractAsyncContextManager[Path]:
         return nullcontext(_WORK_DIR)
 
-    def create_execution(self, job: ClaimedJob, timeout_s: float) -> "ContainerExecution":
+    def create_execution(self, job: ClaimedJob, timeout_s: float) -> ContainerExecution:
         """Prepare to run a job in a container, without starting it."""
         job_labels = {
             names.CONTAINER_RUN: self.run_id,
@@ -181,7 +181,7 @@ class ContainerExecution:
                 await writing
 
     async def _read(
-        self, attachment: "ContainerStreams", on_line: Callable[[bytes], None]
+        self, attachment: ContainerStreams, on_line: Callable[[bytes], None]
     ) -> ExecutionResult | None:
         """Pass the container's output lines to `on_line`.
 

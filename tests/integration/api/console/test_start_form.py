@@ -32,7 +32,7 @@ class Speed(Enum):
 
 class Line(BaseModel):
     sku: str
-    parts: "list[Line]" = []
+    parts: list[Line] = []
 
 
 class Order(BaseModel):

@@ -5,7 +5,6 @@ import os
 import re
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 from uuid import uuid4
 
 import pytest
@@ -29,7 +28,6 @@ from runlane.scanning.worker.children import ChildSpec, Launcher
 pytestmark = pytest.mark.slow
 
 Json = Mapping[str, object]
-R = TypeVar("R")
 NETWORK = f"127.{64 + os.getpid() % 128}.{os.getpid() // 128 % 256}"
 
 
@@ -86,7 +84,7 @@ async def run_probe(launcher: Launcher, tool: str, targets: Sequence[Json], opti
     return results
 
 
-def parsed(tool: str, result: Result, kind: type[R]) -> list[R]:
+def parsed[R](tool: str, result: Result, kind: type[R]) -> list[R]:
     reading = parse_records(TOOLS[tool].category, result.records)
     assert reading.reasons == {}
     return [record for record in reading.records if isinstance(record, kind)]
@@ -144,7 +142,7 @@ class Pipeline:
             self._done,
         )
 
-    async def _stage(
+    async def _stage[R](
         self, tool: str, targets: Sequence[Json], kind: type[R], **options: bool
     ) -> list[tuple[Json, R]]:
         results = await run_probe(self._launcher, tool, targets, self._options | options)

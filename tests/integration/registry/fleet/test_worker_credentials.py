@@ -225,7 +225,7 @@ async def is_refused(host: RawGatewayClient) -> bool:
     try:
         async with raises_status(StatusCode.UNAUTHENTICATED):
             await call(host)
-    except (AssertionError, pytest.fail.Exception):
+    except AssertionError, pytest.fail.Exception:
         return False
     return True
 

@@ -139,7 +139,7 @@ async def test_steps_of_one_run_are_admitted_serially(pool: Pool, workspace_id: 
     assert not is_over  # Overlapping chunks would keep the run's row locked indefinitely.
 
 
-async def _waits_or_ended(pool: Pool, task: "asyncio.Task[None]") -> bool:
+async def _waits_or_ended(pool: Pool, task: asyncio.Task[None]) -> bool:
     return task.done() or bool(await pool.fetchval("SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)"))
 
 

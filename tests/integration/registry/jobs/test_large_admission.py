@@ -66,7 +66,7 @@ SELECT count(*), count(DISTINCT subject) FROM outbox WHERE type = 'job.created' 
 class AdmissionLock:
     """The lock that blocks the third and later chunks."""
 
-    def __init__(self, conn: "asyncpg.Connection[asyncpg.Record]") -> None:
+    def __init__(self, conn: asyncpg.Connection[asyncpg.Record]) -> None:
         self._conn = conn
 
     async def release(self) -> None:

@@ -43,7 +43,7 @@ class RoutingHarness:
 
     pool: Pool
     workspace_id: UUID
-    calls: "count[int]" = field(default_factory=lambda: count(1))
+    calls: count[int] = field(default_factory=lambda: count(1))
 
     async def begin(self, *targets: tuple[str, str]) -> UUID:
         """Start a port scan of new targets, given as (kind, value)."""

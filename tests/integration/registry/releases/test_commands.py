@@ -62,7 +62,7 @@ async def test_check_sees_only_its_workspace_and_refuses_a_broken_description(sh
     assert (partial["total"], partial["unchecked"]) == (0, ["order"])
     undecided = await shop.runs.post("releases/check", **code | broken)
     assert "cannot compare" in undecided["stranded"][0]["reason"]
-    nameless = code | {"workflows": [{"definition": {}}]}
+    nameless: dict[str, object] = code | {"workflows": [{"definition": {}}]}
     assert_problem(await shop.runs.caller.http.post("/v1/releases/check", json=nameless), 422, "release.code")
 
 

@@ -57,7 +57,7 @@ class NudgeHarness:
 
     async def begin(
         self, work: Coroutine[object, object, RunBatches | int]
-    ) -> "asyncio.Task[RunBatches | int]":
+    ) -> asyncio.Task[RunBatches | int]:
         """Start a task and wait until it finishes or blocks on a lock."""
         task = asyncio.create_task(work)
 

@@ -24,7 +24,7 @@ AGE = "UPDATE job_histories SET closed_at = closed_at - interval '200 days' WHER
 
 async def start_order(flow: Flow, *, reuse: bool | None, **steps: Any) -> str:
     definition = {"name": "order", "key": "order/7", "reuse": reuse, "jobs": {"charge": CHARGE} | steps}
-    flow.id = (await flow.runs.post("runs?reuse=false", definition=definition))["run_id"]
+    flow.id = str((await flow.runs.post("runs?reuse=false", definition=definition))["run_id"])
     return flow.id
 
 

@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import TypeVar
 from uuid import UUID, uuid4
 
 import asyncpg
@@ -43,8 +42,6 @@ ARGV = ["/usr/bin/python3", "-m", "runlane.scanning.probes", "noop"]
 
 BUFFERS_PER_DEAD_ROW = 0.5
 """Extra buffers that a dispatch may read per dead job row in the index. No other stage's cost may grow."""
-
-ResultT = TypeVar("ResultT")
 
 
 @dataclass
@@ -100,7 +97,7 @@ class PipelineRunner:
         await outbox.insert(self.conn, build_job_events(decisions, datetime.now(UTC)))
         await finalization.close_dispatches(self.conn, dispatch_ids, is_lost=False)
 
-    async def _count(self, name: str, call: Awaitable[ResultT]) -> ResultT:
+    async def _count[ResultT](self, name: str, call: Awaitable[ResultT]) -> ResultT:
         before = await growth._touched(self.conn)
         async with self.conn.transaction():
             response = await call

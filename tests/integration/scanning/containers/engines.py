@@ -32,7 +32,7 @@ def is_reachable(url: str) -> bool:
             with socket.socket(socket.AF_UNIX) as probe:
                 probe.connect(path)
         docker.APIClient(base_url=url, timeout=5).close()
-    except (OSError, docker.errors.DockerException):
+    except OSError, docker.errors.DockerException:
         return False
     return True
 

@@ -27,7 +27,7 @@ JOIN_REQUEST = protocol.JoinRequest("host", ("probe",), {"probe": 1}, "1", "life
 class Server:
     """A scripted loopback server that closes the connection if the handler yields nothing."""
 
-    handler: Callable[["Server", str], AsyncIterator[bytes]]
+    handler: Callable[[Server, str], AsyncIterator[bytes]]
     url: str = ""
     heads: list[str] = field(default_factory=list)
     open: list[asyncio.StreamWriter] = field(default_factory=list)
