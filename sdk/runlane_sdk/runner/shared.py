@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import Context, copy_context
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
 from runlane_sdk._transport.protocol import (
     CANCELLED_LEFTOVERS,
@@ -388,12 +388,15 @@ class _SharedAttempt(BaseAttempt):
 @contextmanager
 def _pause(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     """Run sync code as if no event loop were running, so that it can use `asyncio.run` or Django's ORM."""
+    task = cast("asyncio.Task[None]", asyncio.current_task(loop))
+    asyncio._leave_task(loop, task)  # Since Python 3.14, a thread can be in only one task, even of two loops.
     asyncio._set_running_loop(None)
     try:
         yield
     finally:
         asyncio.set_event_loop(loop)
         asyncio._set_running_loop(loop)
+        asyncio._enter_task(loop, task)
 
 
 def _allow_more_open_files() -> None:

@@ -379,3 +379,23 @@ def test_technologies_are_detected_from_headers_cookies_and_markup(
     found = {name: version or None for name, version in sorted(recognize(sample), key=lambda e: bool(e[1]))}
 
     assert sorted(found.items()) == expected
+
+
+@pytest.mark.parametrize("version", [3, 4, 5])
+@pytest.mark.parametrize("has_password", [False, True])
+async def test_glances_is_found_under_each_version_of_its_api(version: int, has_password: bool) -> None:
+    def respond(request: Request) -> Reply:
+        if request.target == "/":
+            return page("<title>Glances</title>")
+        if request.target != f"/api/{version}/system":
+            return page("gone", status=404)
+        if has_password:
+            return Reply(b'{"detail": "Not authenticated"}', status=401)
+        return Reply(
+            b'{"os_name": "Linux", "hr_name": "Debian"}', headers={"Content-Type": "application/json"}
+        )
+
+    async with serve_http(respond) as server:
+        findings, _ = await check(server)
+
+    assert ("glances-no-auth" in {each.check for each in findings}) is not has_password
