@@ -10,11 +10,13 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
+from urllib3.exceptions import InsecureRequestWarning
 
 from runlane.core.errors import Refused, Unavailable
 from runlane.scanning.worker.containers.engine import ContainerEngine
 from runlane.scanning.worker.containers.watchdog import run_watchdog
 from tests.support.scanner.tls_proxy import write_certificates
+from tests.support.servers.tls import Authority
 from tests.support.waiting import until
 
 
@@ -132,6 +134,23 @@ async def test_client_uses_tls_certificates_from_environment(
             await ContainerEngine.open(fake.url, 1)
 
     assert container_ids == ["one"]
+
+
+@pytest.mark.parametrize("is_verified", [True, False])
+async def test_engine_of_another_authority_is_rejected_if_it_is_verified(
+    mutual_tls: ssl.SSLContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_verified: bool
+) -> None:
+    (tmp_path / "ca.pem").write_bytes(Authority(tmp_path / "other").ca_file.read_bytes())
+    monkeypatch.setenv("DOCKER_TLS_VERIFY", "1" if is_verified else "")
+    outcome = (
+        pytest.raises(Unavailable, match="CERTIFICATE_VERIFY_FAILED")
+        if is_verified
+        else pytest.warns(InsecureRequestWarning)
+    )
+
+    with serve_fake_engine(mutual_tls) as fake, outcome:
+        async with open_engine(fake.url):
+            pass
 
 
 async def test_watchdog_removes_containers_over_tls(mutual_tls: ssl.SSLContext) -> None:
