@@ -25,6 +25,7 @@ from runlane.db.watchdog import is_read_only
 log = structlog.get_logger(__name__)
 
 RECONNECT_DELAY: Final = timedelta(seconds=0.5)
+_UNLISTEN_TIMEOUT_S: Final = 3.0
 PROBE_INTERVAL_S: Final = 5.0
 
 type Handler = Callable[[str], Awaitable[None] | None]
@@ -63,11 +64,12 @@ async def listening(
     try:
         yield
     finally:
-        with suppress(
-            *DRIVER_ERRORS
-        ):  # A lost connection is already back in the pool and rejects every call.
+        # A lost connection is already back in the pool and rejects every call. A silent one must not delay
+        # the end of the process.
+        with suppress(*DRIVER_ERRORS):
             conn.remove_termination_listener(on_termination)
-            await conn.remove_listener(channel, on_notification)
+            async with asyncio.timeout(_UNLISTEN_TIMEOUT_S):
+                await conn.remove_listener(channel, on_notification)
 
 
 async def _probe(conn: Connection, channel: str) -> None:

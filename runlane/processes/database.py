@@ -53,6 +53,9 @@ async def retry_forever[ResultT](
         try:
             return await step()
         except errors as error:
+            # The rollback of a cancelled transaction can fail, and its error then replaces the cancellation.
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise asyncio.CancelledError from error
             if not only_if(error):
                 raise
             pause_s = backoff.next().total_seconds()

@@ -11,6 +11,7 @@ from functools import cached_property
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final
 
+import requests
 from opentelemetry import context, trace
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.resources import SERVICE_NAME, SERVICE_VERSION, OTELResourceDetector, Resource
@@ -20,6 +21,7 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, Sampler, SamplingResult
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from runlane.core import names
+from runlane.core.tls_adapter import TlsAdapter
 from runlane.core.tracing import Attributes, SpanKind
 
 if TYPE_CHECKING:
@@ -104,6 +106,11 @@ class _RootFilter(Sampler):
 
 class _RedactingExporter(OTLPSpanExporter):
     """A span exporter that drops exceptions and error messages, which may quote credentials."""
+
+    def __init__(self) -> None:
+        session = requests.Session()
+        session.mount("https://", TlsAdapter())
+        super().__init__(session=session)
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         return super().export([_without_messages(span) for span in spans])

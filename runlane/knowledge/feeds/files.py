@@ -30,6 +30,11 @@ from runlane.knowledge.feeds.model import Batch, FeedFiles
 from runlane.knowledge.model import MalformedDocument, one_line
 from runlane.scanning.tools.fingerprints import gitleaks, recog
 
+try:
+    from compression.zstd import ZstdError
+except ImportError:  # The module is optional. Without it, `zipfile` raises RuntimeError.
+    ZstdError = RuntimeError  # type: ignore[assignment,misc]
+
 BATCH_SIZE: Final = 1_000
 MAX_ENTRIES: Final = 5_000_000
 MAX_ENTRY_BYTES: Final = 64 * 1024**2
@@ -59,7 +64,7 @@ _DATA_FILE: Final = re.compile(
 _INDEX_FILE: Final = re.compile(r"(?:^|/)(?:\.[^/]|delta(?:Log)?\.json$)|schema\.json$")
 _READ_ERRORS: Final = (
     *(OSError, EOFError, ValueError, RuntimeError, MemoryError, MalformedDocument, ijson.JSONError),
-    *(csv.Error, zlib.error, lzma.LZMAError, tarfile.TarError, zipfile.BadZipFile),
+    *(csv.Error, zlib.error, lzma.LZMAError, tarfile.TarError, zipfile.BadZipFile, ZstdError),
 )
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
@@ -32,6 +33,7 @@ from tests.support.servers.tls import Authority
 from tests.support.tcp import serve_tcp
 from tests.support.waiting import WAIT_S, until
 from tests.support.work.work_runner_harness import APP, queue_worker, run_worker
+from tests.support.work.worker_credentials import grant_credential
 
 pytestmark = pytest.mark.integration
 
@@ -171,10 +173,11 @@ def interrupt_once(monkeypatch: pytest.MonkeyPatch, step: str, statement: str) -
     ("step", "changes"),
     [
         ("runlane.work.applications.register_kinds", {}),
+        ("runlane.processes.queue_worker.release_workers.is_admitted", {}),
         ("runlane.processes.queue_worker.load_versions", {}),
         ("runlane.work.applications.list_overridden", {"work_apps": ""}),
     ],
-    ids=["before_admission", "after_admission", "built_in_tasks"],
+    ids=["before_admission", "during_admission", "after_admission", "built_in_tasks"],
 )
 async def test_queue_worker_starts_although_it_loses_its_connection(
     settings: Settings, monkeypatch: pytest.MonkeyPatch, step: str, changes: dict[str, Any]
@@ -188,10 +191,38 @@ async def test_queue_worker_starts_although_it_loses_its_connection(
     assert len(calls) > 1
 
 
+@pytest.mark.ci
+async def test_queue_worker_stops_if_the_database_falls_silent_during_its_start(settings: Settings) -> None:
+    url = await grant_credential(settings.database_url)
+    server, stop = urlsplit(url), asyncio.Event()
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while (data := await reader.read(65_536)) and not stop.is_set():
+            if b"INSERT INTO release_workers" in data:
+                stop.set()
+            else:
+                writer.write(data)
+        if stop.is_set():
+            await asyncio.Event().wait()
+        writer.close()
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        inner_reader, inner_writer = await asyncio.open_connection(server.hostname, server.port)
+        with closing(inner_writer):
+            await asyncio.gather(copy(reader, inner_writer), copy(inner_reader, writer))
+
+    async with serve_tcp(relay) as port, asyncio.timeout(SHUTDOWN_TIMEOUT_S - 5):
+        changes = APP | {"database_worker_url": url.replace(f":{server.port}/", f":{port}/")}
+        await run_worker(settings.model_copy(update=changes), stop, python=sys.executable)
+
+    assert stop.is_set()
+
+
+@pytest.mark.parametrize("step", ["applications.register_kinds", "release_workers.is_admitted"])
 async def test_queue_worker_does_not_wait_for_a_missing_privilege(
-    settings: Settings, monkeypatch: pytest.MonkeyPatch
+    settings: Settings, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    interrupt_once(monkeypatch, "runlane.work.applications.register_kinds", "SELECT FROM pg_authid")
+    interrupt_once(monkeypatch, f"runlane.processes.queue_worker.{step}", "SELECT FROM pg_authid")
 
     with pytest.raises(asyncpg.InsufficientPrivilegeError):
         async with asyncio.timeout(WAIT_S):

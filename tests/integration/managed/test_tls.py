@@ -1,17 +1,21 @@
 """Temporal, the gateway, the API, S3 and Redis behind TLS with a private certificate authority."""
 
 import re
+import ssl
 from collections.abc import Iterator, Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
+import redis
 from grpc import StatusCode, aio
 from pydantic import SecretStr
 from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.service import RPCError
 
 from api.health.model import CheckLevel
+from runlane.bridge.bus.stream import open_client
 from runlane.cli import startup
 from runlane.clients import temporal
 from runlane.clients.storage import Storage
@@ -33,6 +37,7 @@ from tests.support.servers.nginx import run_nginx
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.proxies import run_squid
 from tests.support.servers.tls import LOOPBACK, Authority, Identity, grpc_front, http_front
+from tests.support.tcp import serve_tcp
 from tests.support.waiting import WAIT_S
 
 pytestmark = pytest.mark.integration
@@ -146,6 +151,17 @@ async def test_redis_is_verified_with_the_authority(
         monkeypatch.delenv("RUNLANE_CA_FILE")
 
         assert "CERTIFICATE_VERIFY_FAILED" in (await run_check(settings, "redis")).detail
+
+
+async def test_redis_with_another_name_is_rejected(authority: Authority) -> None:
+    identity, context = authority.issue("other.test"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(identity.cert_file, identity.key_file)
+    async with (
+        serve_tcp(AsyncMock(), tls=context) as port,
+        open_client(f"rediss://{LOOPBACK}:{port}") as client,
+    ):
+        with pytest.raises(redis.ConnectionError, match="mismatch"):
+            await client.ping()
 
 
 def test_sdk_verifies_the_api_with_the_authority(

@@ -49,6 +49,23 @@ async def use_loop(do: str, log: str, gate: str) -> bool:
     return await LOOP.run_in_executor(None, lambda: IMPORTED_IN != os.getpid())
 """
 
+POOL = """
+CACHE = {}
+
+def choose(method):
+    os.environ["CHOSEN"] = method  # The pool's process imports this module again.
+    multiprocessing.set_start_method(method)
+
+def look_up(key):
+    return CACHE.get(key)
+
+def ask_pool():
+    CACHE["key"] = 1
+    with multiprocessing.Pool(1) as pool:
+        return pool.apply(look_up, ["key"])
+
+"""
+
 
 @pytest.fixture
 def load(pool: Pool, workspace_id: UUID, tmp_path: Path) -> Load:
@@ -90,6 +107,20 @@ async def test_fork_keeps_the_seed_of_the_global_generator(load: Load) -> None:
     first, second = await probe_twice(await load("random.seed(7)"), "random.random()")
 
     assert first == second == {"is_forked": True, "value": 0.32383276483316237}
+
+
+@pytest.mark.parametrize("kind", ["probe", "isolated"])
+@pytest.mark.parametrize(
+    ("setup", "expected"), [("", 1), ("if 'CHOSEN' not in os.environ: choose('spawn')", None)]
+)
+async def test_pool_sees_the_tasks_globals_unless_the_application_chooses_another_start_method(
+    load: Load, kind: str, setup: str, expected: int | None
+) -> None:
+    runner = await load(POOL + setup)
+
+    first, _ = await probe_twice(runner, "ask_pool()", kind)
+
+    assert first["value"] == expected
 
 
 async def test_isolated_task_imports_the_application_itself(load: Load) -> None:

@@ -1,8 +1,10 @@
 """From a feed's file and a service's banner to a verdict. The ranges are those of the named CVEs."""
 
 import gzip
+import io
 import json
 import lzma
+import zipfile
 from datetime import UTC, datetime
 from pathlib import Path
 from xml.etree.ElementTree import Element, SubElement
@@ -510,6 +512,18 @@ DAMAGED = {
     "larger than the limit": gzip.compress(b'{"vulnerabilities": ["' + b"a" * 500_000),
     "nested": zipped(zipped(zipped(zipped(b"{}")))),
 }
+
+
+def test_damaged_zstandard_entry_fails(tmp_path: Path) -> None:
+    pytest.importorskip("compression.zstd")
+    archive = io.BytesIO()
+    with zipfile.ZipFile(archive, "w", zipfile.ZIP_ZSTANDARD) as file:
+        file.writestr("a.json", nvd(cpe()))
+    magic_number = b"\x28\xb5\x2f\xfd"
+
+    assert read(tmp_path, archive.getvalue())
+    with pytest.raises(MalformedDocument, match="cannot be read"):
+        read(tmp_path, archive.getvalue().replace(magic_number, b"XXXX"), "nvd.json")
 
 
 @pytest.mark.parametrize("reason", DAMAGED)

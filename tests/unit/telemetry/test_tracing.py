@@ -1,15 +1,21 @@
 """The configuration of tracing, and what its exporter leaves out."""
 
+import asyncio
 import os
+import ssl
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from runlane.core import names, tracing
 from runlane.core.errors import Invalid
+from runlane.telemetry.otlp import OtlpTracer
 from runlane.telemetry.trace_export import is_configured
 from tests.support.monitoring import TRACEPARENT, read_spans, traced
+from tests.support.scanner.probe_servers import Reply, serve_http
+from tests.support.servers.tls import LOOPBACK, Authority
 
 ENDPOINT = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4318"}
 
@@ -94,3 +100,27 @@ async def test_unsampled_span_is_neither_exported_nor_stored(
             assert tracing.current_traceparent() is None
 
     assert read_spans(collector) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "is_trusted", "exports"), [(LOOPBACK, True, 1), ("other.test", True, 0), (LOOPBACK, False, 0)]
+)
+async def test_collector_is_verified_with_a_homemade_authority(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, is_trusted: bool, exports: int
+) -> None:
+    for variable in ("CURL_CA_BUNDLE", "REQUESTS_CA_BUNDLE"):  # `requests` would prefer them.
+        monkeypatch.delenv(variable, raising=False)
+    authority = Authority(tmp_path, is_homemade=True)
+    identity = (authority if is_trusted else Authority(tmp_path / "other")).issue(name)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(identity.cert_file, identity.key_file)
+    async with serve_http(lambda _: Reply(b""), tls=context) as collector:
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"https://{LOOPBACK}:{collector.port}")
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_CERTIFICATE", str(authority.ca_file))
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "60" if exports else "0.5")  # It retries until then.
+        tracer = OtlpTracer("test")
+        with tracer.start_span(names.REQUEST_SPAN, "server", {}):
+            pass
+        await asyncio.to_thread(tracer.shutdown)
+
+    assert collector.targets == ["/v1/traces"] * exports

@@ -6,21 +6,20 @@ pulled automatically.
 
 import asyncio
 import socket
-import ssl
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any, Final, Self
+from typing import Final, Self
 
 import docker
 from docker.errors import APIError, DockerException, ImageNotFound
 from docker.errors import NotFound as DockerNotFound
 from docker.utils import kwargs_from_env
-from requests import PreparedRequest
-from requests.adapters import BaseAdapter, HTTPAdapter
+from requests.adapters import BaseAdapter
 from requests.exceptions import RequestException
 
 from runlane.core.errors import Invalid, NotFound, Unavailable
+from runlane.core.tls_adapter import TlsAdapter
 from runlane.scanning.worker.containers import MIB, ContainerExit, ContainerImage, ContainerSpec, EngineInfo
 from runlane.scanning.worker.containers.attachment import ContainerStreams
 
@@ -189,29 +188,12 @@ def _translate_errors() -> Iterator[None]:
         raise Unavailable(f"The container engine is unreachable: {str(error)[:500]}") from error
 
 
-class _TlsAdapter(HTTPAdapter):
-    """Verifies the engine's certificate as the `docker` command does, without OpenSSL's strict checks.
-
-    Python's default context has them, and rejects a CA that was made as Docker's documentation describes.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # urllib3 loads the certificates into it.
-
-    def build_connection_pool_key_attributes(
-        self, request: PreparedRequest, verify: bool | str, cert: Any = None
-    ) -> tuple[dict[str, Any], dict[str, Any]]:
-        host, pool = super().build_connection_pool_key_attributes(request, verify, cert)
-        return host, (pool | {"ssl_context": self._context} if verify else pool)
-
-
 class _Client(docker.APIClient):  # type: ignore[misc]  # the SDK has no types
     """A Docker SDK client that ignores environment variables, so they cannot replace its CA certificate."""
 
     def mount(self, prefix: str, adapter: BaseAdapter) -> None:
         # The constructor already sends a request, so the adapter cannot be replaced afterwards.
-        super().mount(prefix, _TlsAdapter() if prefix == "https://" else adapter)
+        super().mount(prefix, TlsAdapter() if prefix == "https://" else adapter)
 
     @property
     def trust_env(self) -> bool:

@@ -7,6 +7,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator
 from contextlib import closing
+from types import SimpleNamespace
 from urllib.parse import urljoin, urlsplit
 
 import dns.asyncquery
@@ -21,6 +22,7 @@ from cryptography import x509
 from cryptography.x509.oid import NameOID
 
 from runlane.core.errors import Invalid, Unavailable
+from runlane.local.lab import listeners
 from runlane.local.lab.model import SECURITY_HEADERS
 from runlane.local.lab.server import Lab
 from tests.support.waiting import WAIT_S
@@ -362,7 +364,8 @@ async def test_slow_lab_delays_every_connection(monkeypatch: pytest.MonkeyPatch)
     async def record_sleep(seconds: float) -> None:
         pauses.append(seconds)
 
-    monkeypatch.setattr(asyncio, "sleep", record_sleep)
+    # Only for the lab. The monitors of the session's servers would otherwise never yield.
+    monkeypatch.setattr(listeners, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": record_sleep}))
     async with Lab.open(f"{BASE}.128/26", "small", slow_ms=300) as lab:
         for _ in range(2):
             await exchange(find_address(lab, "mail.lab.test"), 12525, b"hello\r\n")
