@@ -18,6 +18,7 @@ class TlsAdapter(HTTPAdapter):
     def __init__(self) -> None:
         super().__init__()
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # urllib3 loads the certificates into it.
+        self._context.hostname_checks_common_name = False  # As in urllib3's own context.
 
     def build_connection_pool_key_attributes(
         self, request: PreparedRequest, verify: bool | str, cert: Any = None

@@ -39,6 +39,8 @@ def is_transient(error: BaseException) -> bool:
     """Return whether a database error is temporary, for example because the server is down or overloaded."""
     if isinstance(error, asyncpg.InterfaceError):
         return not isinstance(error, ValueError)  # A ValueError means an invalid argument.
+    if isinstance(error, asyncpg.ObjectNotInPrerequisiteStateError):
+        return getattr(error, "severity_en", "") == "FATAL"  # The database does not allow connections now.
     return isinstance(error, _TRANSIENT)
 
 

@@ -33,7 +33,9 @@ async def connect_database(settings: Settings, name: str, planner: Mapping[str, 
     connect = partial(
         open_pool, url, size=settings.database_pool_size, name=name, min_size=1, planner=planner
     )
-    return await retry_forever("postgresql", connect, (OSError, RuntimeError, asyncpg.PostgresError))
+    # `InternalClientError` means that none of several hosts is the primary, as during a failover.
+    errors = (OSError, RuntimeError, asyncpg.PostgresError, asyncpg.InternalClientError)
+    return await retry_forever("postgresql", connect, errors)
 
 
 async def wait_out_outage[ResultT](step: Callable[[], Awaitable[ResultT]]) -> ResultT:

@@ -22,7 +22,7 @@ from pydantic import (
 )
 
 from runlane_sdk._values.annotations import FlagSchema
-from runlane_sdk._values.round_trip import as_stored, require_unchanged
+from runlane_sdk._values.round_trip import as_stored, require_unchanged, sort_sets
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import EventFilter
 
@@ -345,6 +345,9 @@ class WorkKind(Generic[PayloadT_co]):
         try:
             values = payload.model_dump(mode="json", by_alias=True, round_trip=True, include=included)
             text = as_stored(json.dumps(values, allow_nan=False))
+            if "[" in text:  # A repeated call with a key must have the same payload in every process.
+                values = sort_sets(payload, values)
+                text = as_stored(json.dumps(values))
         except ValueError as error:
             raise InvalidInput(
                 f"The payload cannot be converted to JSON: {error}", code="work.payload"

@@ -29,7 +29,7 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 from runlane.bridge.events.wire import SEQUENCE_DIGITS, BusEvent, parse_sequence, to_fields
 from runlane.core import names
 from runlane.core.errors import Invalid
-from runlane_sdk._transport.tls import ca_file
+from runlane_sdk._transport.tls import ca_file, system_ca_file
 
 log = structlog.get_logger(__name__)
 
@@ -215,7 +215,8 @@ def connect(url: str, *, block_s: float = 0.0) -> Redis:
     """
     tls: dict[str, Any] = {}
     if url.startswith("rediss://"):  # redis-py takes no context, so this repeats `create_ssl_context`.
-        tls = {"ssl_ca_certs": ca_file(), "ssl_exclude_verify_flags": [ssl.VERIFY_X509_STRICT]}
+        flags = [ssl.VERIFY_X509_STRICT, ssl.VERIFY_X509_PARTIAL_CHAIN]
+        tls = {"ssl_ca_certs": ca_file() or system_ca_file(), "ssl_exclude_verify_flags": flags}
     return Redis.from_url(
         url,
         protocol=2,

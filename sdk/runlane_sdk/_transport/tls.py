@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 CA_FILE_VARIABLE: Final = "RUNLANE_CA_FILE"
 _SYSTEM_FILES: Final = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt")
-"""Debian's and Red Hat's locations, for interpreters that were built for another distribution."""
+"""Debian's and Red Hat's locations. An interpreter from elsewhere, such as conda, has a bundle of its own."""
 
 
 def ca_file() -> str | None:
@@ -28,7 +28,10 @@ def system_ca_file() -> str | None:
     """Return the path of the system's CA certificate bundle, if it has one."""
     import ssl
 
-    return ssl.get_default_verify_paths().cafile or next(filter(os.path.isfile, _SYSTEM_FILES), None)
+    own = ssl.get_default_verify_paths().cafile
+    if own and os.environ.get("SSL_CERT_FILE"):
+        return own
+    return next(filter(os.path.isfile, _SYSTEM_FILES), own)
 
 
 def ssl_context() -> "ssl.SSLContext":
@@ -47,9 +50,9 @@ def _shared_context(*_cache_key: str | None) -> "ssl.SSLContext":
 def create_ssl_context() -> "ssl.SSLContext":
     """Create a TLS client context that trusts the CAs in `RUNLANE_CA_FILE` as well as the default ones.
 
-    It verifies the chain, the dates and the host name. Like gRPC, PostgreSQL and curl, it does not demand the
-    extensions that RFC 5280 prescribes, although Python 3.13 and later do by default. A private CA that was
-    made with `openssl req -x509` lacks one.
+    It verifies the chain, the dates and the host name alike on every version of Python. By default, 3.13 and
+    later also demand the extensions that RFC 5280 prescribes, one of which a CA from `openssl req -x509`
+    lacks. They also stop at a trusted intermediate certificate, even if its root has expired.
 
     Raises:
         NotConfigured: `RUNLANE_CA_FILE` is unreadable or contains no certificate.
@@ -58,14 +61,13 @@ def create_ssl_context() -> "ssl.SSLContext":
 
     if _is_customized() or sys.platform == "linux":
         context = ssl.create_default_context()
-        has_bundle = os.environ.get("SSL_CERT_FILE") or ssl.get_default_verify_paths().cafile
-        if not has_bundle and (bundle := system_ca_file()):
+        if not os.environ.get("SSL_CERT_FILE") and (bundle := system_ca_file()):
             context.load_verify_locations(bundle)
     else:
         import httpx2
 
         context = httpx2.create_ssl_context()  # It can ask the trust store of macOS or Windows.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags &= ~(ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN)
     try:
         if path := ca_file():
             context.load_verify_locations(path)

@@ -20,7 +20,10 @@ from runlane.cli import startup
 from runlane.cli.commands.processes import REQUIRED_SETTINGS, SHUTDOWN_TIMEOUT_S
 from runlane.core.errors import Invalid
 from runlane.core.tasks import StoppedDuringStartup
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, open_connection
+from runlane.db.errors import is_transient
+from runlane.local.embedded.supervisor import Stack
+from runlane.processes.database import connect_database
 from runlane.processes.gateway.server import run_gateway
 from runlane.processes.queue_worker import run_queue_worker
 from runlane.processes.temporal_workers import run_core, run_results
@@ -189,6 +192,38 @@ async def test_queue_worker_starts_although_it_loses_its_connection(
             await until(lambda: "worker_started" in [line["event"] for line in lines])
 
     assert len(calls) > 1
+
+
+async def test_connecting_waits_until_a_host_has_the_wanted_role(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    roles = iter(["standby", "primary"])
+
+    async def open_with_role(url: str, **_options: object) -> asyncpg.Pool:
+        options: dict[str, Any] = {"target_session_attrs": next(roles), "min_size": 1}
+        return await asyncpg.create_pool(url, **options)
+
+    monkeypatch.setattr("runlane.processes.database.open_pool", open_with_role)
+
+    async with await connect_database(settings, "test") as pool:
+        assert await pool.fetchval("SELECT 1") == 1
+
+
+async def test_closed_database_is_an_outage_but_a_statement_that_is_out_of_order_is_not(
+    settings: Settings, stack: Stack
+) -> None:
+    allow = f'ALTER DATABASE "{urlsplit(settings.database_url).path[1:]}" ALLOW_CONNECTIONS '
+    async with open_connection(str(stack.database_admin)) as admin:
+        await admin.execute(allow + "false")
+        try:
+            with pytest.raises(asyncpg.ObjectNotInPrerequisiteStateError) as closed:
+                await asyncpg.connect(settings.database_url)
+        finally:
+            await admin.execute(allow + "true")
+        with pytest.raises(asyncpg.ObjectNotInPrerequisiteStateError) as misused:
+            await admin.execute("SELECT lastval()")
+
+    assert (is_transient(closed.value), is_transient(misused.value)) == (True, False)
 
 
 @pytest.mark.ci

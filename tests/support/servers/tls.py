@@ -23,30 +23,33 @@ class Authority:
     """An authority whose certificate is in `ca_file`.
 
     Its certificates pass OpenSSL's strict checks, unless it `is_homemade`. Then it states no key usage, like
-    one from `openssl req -x509`.
+    one from `openssl req -x509`. With a `parent`, it is an intermediate authority.
     """
 
-    def __init__(self, folder: Path, *, is_homemade: bool = False) -> None:
+    def __init__(self, folder: Path, *, is_homemade: bool = False, parent: Authority | None = None) -> None:
         folder.mkdir(exist_ok=True)
         self.ca_file = folder / "ca.pem"
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name.from_rfc4514_string(f"CN=Test CA {x509.random_serial_number()}")
         usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
-        builder = self._builder(self._name, self._key)
+        signer = parent or self
+        builder = signer._builder(self._name, self._key)
         if not is_homemade:
             builder = builder.add_extension(usage, critical=True)
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        self.ca_file.write_bytes(builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM))
+        self.ca_file.write_bytes(builder.sign(signer._key, hashes.SHA256()).public_bytes(Encoding.PEM))
 
-    def issue(self, name: str = LOOPBACK) -> Identity:
-        """Write a server or client certificate for a host name or IPv4 address."""
+    def issue(self, name: str = LOOPBACK, *, common_name: str = "") -> Identity:
+        """Write a server or client certificate for a host name or IPv4 address.
+
+        With a `common_name`, it has only that name, and no subject alternative name.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         host = x509.IPAddress(ipaddress.ip_address(name)) if name[0].isdigit() else x509.DNSName(name)
-        certificate = (
-            self._builder(x509.Name.from_rfc4514_string(f"CN={name}"), key)
-            .add_extension(x509.SubjectAlternativeName([host]), critical=False)
-            .sign(self._key, hashes.SHA256())
-        )
+        builder = self._builder(x509.Name.from_rfc4514_string(f"CN={common_name or name}"), key)
+        if not common_name:
+            builder = builder.add_extension(x509.SubjectAlternativeName([host]), critical=False)
+        certificate = builder.sign(self._key, hashes.SHA256())
         path = self.ca_file.with_name(str(certificate.serial_number))
         identity = Identity(path.with_suffix(".pem"), path.with_suffix(".key"))
         identity.cert_file.write_bytes(certificate.public_bytes(Encoding.PEM))

@@ -455,3 +455,16 @@ def test_server_never_requires_the_unpublished_sdk() -> None:
         *ROOT.glob("deploy/*.lock"),
     ):
         assert "runlane-sdk" not in path.read_text(), path
+
+
+def test_sets_are_stored_in_one_order_and_lists_in_their_own() -> None:
+    """The server compares the payloads of two calls with one key, and a set's order differs by process."""
+
+    @task(name="tag")
+    def tag(names: set[str], groups: list[frozenset[int]], order: list[str]) -> None: ...
+
+    letters = list("abcdefghijklmnop")
+    arguments = {"names": set(letters), "groups": [frozenset({8, 1})], "order": letters[::-1]}
+    payload = tag.kind.payload.model_validate(arguments)
+
+    assert tag.kind.dump(payload) == {"names": letters, "groups": [[1, 8]], "order": letters[::-1]}

@@ -34,8 +34,9 @@ def authority(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytes
 
 
 def install_in_system(authority: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make it the system's bundle, under an interpreter that was built for another distribution."""
-    paths = ssl.get_default_verify_paths()._replace(cafile=None)  # type: ignore[arg-type]
+    """Make it the system's bundle, under an interpreter that has a bundle of its own, like conda's."""
+    own = Authority(authority.ca_file.with_name("interpreter"))
+    paths = ssl.get_default_verify_paths()._replace(cafile=str(own.ca_file))
     monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: paths)
     monkeypatch.setattr(tls, "_SYSTEM_FILES", (str(authority.ca_file),))
 
@@ -52,6 +53,17 @@ async def test_wrong_name_is_rejected(authority: Authority) -> None:
 async def test_other_authority_is_rejected(authority: Authority, tmp_path: Path) -> None:
     with pytest.raises(ssl.SSLCertVerificationError, match="issuer"):
         await connect(Authority(tmp_path / "other").issue())
+
+
+async def test_intermediate_authority_needs_its_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    root = Authority(tmp_path / "root")
+    intermediate = Authority(tmp_path / "intermediate", parent=root)
+    monkeypatch.setenv("RUNLANE_CA_FILE", str(intermediate.ca_file))
+    with pytest.raises(ssl.SSLCertVerificationError, match="issuer"):
+        await connect(intermediate.issue())
+
+    monkeypatch.setenv("SSL_CERT_FILE", str(root.ca_file))
+    await connect(intermediate.issue())
 
 
 async def test_missing_cert_file_does_not_bring_back_the_systems_authorities(
