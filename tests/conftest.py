@@ -206,12 +206,16 @@ def _no_connections_leaked_by_asyncio() -> Iterator[None]:
     start_transport = vars(asyncio.selector_events.BaseSelectorEventLoop)["_accept_connection2"]
 
     async def start_unless_closed(
-        loop: asyncio.AbstractEventLoop, factory: object, connection: socket.socket, *options: object
+        loop: asyncio.AbstractEventLoop,
+        factory: object,
+        connection: socket.socket,
+        *options: object,
+        **named: object,
     ) -> None:
         if any(isinstance(option, asyncio.Server) and not option.sockets for option in options):
             connection.close()
         else:
-            await start_transport(loop, factory, connection, *options)
+            await start_transport(loop, factory, connection, *options, **named)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
