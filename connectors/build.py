@@ -25,6 +25,7 @@ import docker
 
 DEFAULT_ENGINE: Final = "unix:///var/run/docker.sock"
 
+_LOADER_CACHE: Final = "/etc/ld.so.cache"
 _FOLDERS: Final = ("tmp", "proc", "dev", "sys", "etc")
 
 
@@ -91,7 +92,9 @@ def _libraries(program: str) -> list[str]:
     ldd = shutil.which("ldd") or "/usr/bin/ldd"
     # ldd fails for static programs, which need no libraries.
     output = subprocess.run([ldd, program], check=False, capture_output=True, text=True).stdout
-    return [word for line in output.splitlines() for word in line.split() if word.startswith("/")]
+    paths = [word for line in output.splitlines() for word in line.split() if word.startswith("/")]
+    # Only its cache tells the loader about a library outside the default folders, such as a newer compiler's.
+    return [*paths, _LOADER_CACHE] if paths and os.path.isfile(_LOADER_CACHE) else paths
 
 
 def _add(archive: tarfile.TarFile, source: Path | str, name: str) -> None:
