@@ -4,6 +4,7 @@ Histories are never edited. If one stops replaying, guard the change with `workf
 workflows that are open during an upgrade would get stuck.
 """
 
+import asyncio
 import re
 from typing import Final
 
@@ -21,9 +22,31 @@ from workflows.shard import StepShard
 _HOST_DETAILS: Final = re.compile(r'"stackTrace"|Traceback|\.py\b|://|password|"\d+@')
 
 
+_HAS_ORDER_OF_PYTHON_3_11: Final = {"run_hosts_flow"}
+"""Histories whose order of commands depends on `asyncio.wait_for`, which `workflow.wait_condition` calls.
+
+On Python 3.11, it woke its caller one turn of the event loop later than it does since 3.12. Version 0.3.0 ran
+on both, and a history does not say on which, so no workflow code can replay both orders. We keep that of
+0.3.0's images. The sweep replaces a workflow that has the other: see `test_stuck_workflows.py`.
+"""
+
+
+async def _wait_one_turn_longer(future: asyncio.Future[object], timeout_s: float | None) -> object:
+    async with asyncio.timeout(timeout_s):
+        result = await future
+        if timeout_s is not None:
+            await asyncio.sleep(0)
+        return result
+
+
 @pytest.mark.invariant
 @pytest.mark.parametrize("name", STORED)
-async def test_stored_history_replays(name: str) -> None:
+async def test_stored_history_replays(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if name in _HAS_ORDER_OF_PYTHON_3_11:
+        with pytest.raises(workflow.NondeterminismError):
+            await replay(STORED[name])
+        monkeypatch.setattr(asyncio, "wait_for", _wait_one_turn_longer)
+
     await replay(STORED[name])
 
 

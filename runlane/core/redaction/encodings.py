@@ -50,7 +50,7 @@ def mask_base64(text: str) -> str:
 
 def _mask_word(match: re.Match[str]) -> str:
     try:
-        decoded = base64.urlsafe_b64decode(match[0] + "==").decode("ascii")
+        decoded = base64.b64decode(match[0].replace("-", "+").replace("_", "/") + "==").decode("ascii")
     except binascii.Error, UnicodeDecodeError:
         return match[0]
     return match[0] if mask_embedded(decoded) == decoded else MASK
