@@ -39,7 +39,7 @@ def is_transient(error: BaseException) -> bool:
     """Return whether a database error is temporary, for example because the server is down or overloaded."""
     if isinstance(error, asyncpg.InterfaceError):
         return not isinstance(error, ValueError)  # A ValueError means an invalid argument.
-    if isinstance(error, asyncpg.ObjectNotInPrerequisiteStateError):
+    if type(error) is asyncpg.ObjectNotInPrerequisiteStateError:  # A lock timeout is a subclass.
         return getattr(error, "severity_en", "") == "FATAL"  # The database does not allow connections now.
     return isinstance(error, _TRANSIENT)
 
