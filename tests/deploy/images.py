@@ -58,9 +58,12 @@ def provide_images(engine: Engine) -> str:
     return "The upstream images cannot be pulled. Using the stand-ins in tests/deploy/stand-ins."
 
 
-def provide_python(engine: Engine, version: str) -> None:
-    """Provide `python:VERSION-slim`. Its stand-in uses this machine's package index and authorities."""
-    name = f"python:{version}-slim"
+def provide_python(engine: Engine, dockerfile: Path) -> None:
+    """Provide the Python image on which a Dockerfile is based.
+
+    Its stand-in uses this machine's package index and authorities.
+    """
+    [(name, version)] = re.findall(r"^FROM (python:([\d.]+)\S*)", dockerfile.read_text(), re.MULTILINE)
     if engine.has_image(name) or engine.attempt("docker", "pull", name).returncode == 0:
         return
     recipe = """FROM stand-in

@@ -1,6 +1,6 @@
 """A uv project follows the commands of the guide to production. Each test continues from the previous one.
 
-The project has another Python than Runlane, and a dependency that conflicts with the server's.
+The project has a dependency that conflicts with the server's, and on the laptop an older Python than Runlane.
 Run by `make test-deploy`, and skipped otherwise.
 """
 
@@ -31,7 +31,7 @@ PYPROJECT = """
 [project]
 name = "shop"
 version = "1"
-requires-python = ">=3.14"
+requires-python = ">=3.11"
 dependencies = ["sqlalchemy<2"]
 """
 PROBE = """
@@ -94,8 +94,8 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
     (folder / "Dockerfile").write_text(read_blocks("Build the worker's image", "dockerfile")[0])
     with open_engine() as engine:
         provide_images(engine)
-        provide_python(engine, "3.14")
-        engine.install("python=3.14", "uv")
+        provide_python(engine, folder / "Dockerfile")
+        engine.install("python=3.11", "uv")
         yield Project(Installation(engine, home / "runlane").clone(), folder)
 
 
@@ -112,7 +112,7 @@ def test_first_run_takes_three_commands(project: Project) -> None:
 
     assert len(commands.splitlines()) == 3
     assert f"Python        {project.folder}/.venv/bin/python" in output
-    assert "3.14 1.4" in output
+    assert "3.11 1.4" in output
     assert "1 passed" in output
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.deploy.engine import open_engine
-from tests.deploy.images import provide_images
+from tests.deploy.images import provide_images, provide_python
 from tests.deploy.installation import Installation
 from tests.e2e.test_upgrade_from_0_3_0 import RELEASE_COMMIT
 from tests.support.paths import ROOT
@@ -78,6 +78,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
     (folder / "deploy/tasks/billing.py").write_text(TASKS)
     with open_engine() as engine:
         provide_images(engine)
+        provide_python(engine, folder / "Dockerfile")
         site = Installation(engine, folder)
         site.configure(RUNLANE_WORK_APPS="billing", BILLING_TOKEN="for-the-tasks", NUCLEI_TEMPLATES="none")
         site.run("deploy/install.sh")
