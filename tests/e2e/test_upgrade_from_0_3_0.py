@@ -5,13 +5,17 @@
 
 import asyncio
 import json
+import os
+import signal
 import sys
 from collections import Counter
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from uuid import UUID
 
 import pytest
+from temporalio.workflow import NondeterminismError
 
 from runlane.cli.errors import CommandError
 from runlane.db.commands import nudge_runs
@@ -19,15 +23,18 @@ from runlane.db.connection import Record, open_connection
 from runlane.local.embedded.urls import running_environment
 from runlane.maintenance.migrate import get_revision, head
 from runlane.maintenance.upgrade_check import PREVIOUS_REVISION, PREVIOUS_VERSION
+from tests.e2e.commands import find_processes
 from tests.e2e.installation_client import LIMIT_S
 from tests.e2e.versions import (
     Version,
+    fetch_history,
     find_oldest_python,
     install_release,
     read_commands,
     run_up,
     start_paused_scan,
 )
+from tests.support.histories import replay
 from tests.support.scanner.probe_servers import Reply, Request, WebServer, page, serve_http
 from tests.support.waiting import until
 
@@ -397,6 +404,75 @@ async def test_open_runs_finish_once_after_the_upgrade_and_after_a_rollback(tmp_
         async with run_up(folder, old_python, **settings) as old:
             await finish_work(old, work)
             await check_work_was_done_once(old, work)
+
+
+MAX_SCANS = 40
+_JOBS = "SELECT id, status, attempt FROM jobs WHERE run_id = $1 AND step_id = ANY($2) ORDER BY id"
+
+
+async def wait_with_a_slow_core_worker(version: Version, run_id: str, state: str) -> None:
+    """Freeze the core worker again and again, so that several events arrive in each workflow task."""
+    [core] = [int(line.split()[0]) for line in find_processes(version.folder) if "serve core" in line]
+    waiting = asyncio.create_task(version.wait_for_run(run_id, state))
+    while not waiting.done():
+        os.kill(core, signal.SIGSTOP)
+        try:
+            await asyncio.sleep(0.4)
+        finally:
+            os.kill(core, signal.SIGCONT)
+        await asyncio.sleep(0.05)
+    await waiting
+
+
+async def start_scan_that_cannot_replay(old: Version, sites: list[WebServer]) -> str:
+    """Return a scan that waits for an approval, and whose history has the order of commands of Python 3.11.
+
+    The order differs only if a merge ends while hosts flow and other batches wait to be merged. That can
+    take a few tries.
+    """
+    ports = ",".join(str(site.port) for site in sites)
+    jobs = {
+        # A tolerance lets each host go on to the next step without waiting for the others.
+        "ports": {"run": "portprobe", "config": {"ports": ports}, "tolerance": "50%"},
+        "http": {"run": "webprobe", "needs": ["ports"], "tolerance": "50%"},
+        "gate": {"run": "approval", "needs": ["http"]},
+        "checks": {"run": "webcheck", "needs": ["http", "gate"]},
+    }
+    targets = [(await old.post("/targets", value=site.host))["id"] for site in sites]
+    for _ in range(MAX_SCANS):
+        run_id = await old.start({"name": "scan", "jobs": jobs}, scope={"targets": targets}, priority="high")
+        await wait_with_a_slow_core_worker(old, run_id, "awaits approval")
+        try:
+            await replay((await fetch_history(old.folder, run_id)).to_json())
+        except NondeterminismError:
+            return run_id
+        await old.post(f"/runs/{run_id}/cancel")
+        await old.wait_for_run(run_id, "cancelled")
+    pytest.fail(f"All {MAX_SCANS} scans can be replayed. Freeze the core worker for longer.")
+
+
+@pytest.mark.timeout(1200)
+async def test_scan_that_cannot_replay_gets_a_new_workflow_and_keeps_its_results(tmp_path: Path) -> None:
+    folder = tmp_path / "state"
+    install_release(tmp_path / "release", PREVIOUS_VERSION, RELEASE_COMMIT, find_oldest_python())
+    settings = {"RUNLANE_WORK_APP_DIR": str(tmp_path), "RUNLANE_WORK_APPS": ""}
+    async with AsyncExitStack() as stack:
+        hosts = [f"127.0.0.{number}" for number in range(1, 7)]
+        sites = [await stack.enter_async_context(serve_http(leak_settings, host=host)) for host in hosts]
+        async with run_up(folder, str(tmp_path / "release/bin/python"), **settings) as old:
+            run_id = await start_scan_that_cannot_replay(old, sites)
+            finished_jobs = await old.pool.fetch(_JOBS, run_id, ["ports", "http"])
+
+        async with run_up(folder, sys.executable, **settings) as new:
+            await new.post(f"/runs/{run_id}/steps/gate/approve")
+            await until(lambda: new.pool.fetchval(_ALL_HAVE_ENDED), 2 * LIMIT_S, poll_s=1)
+
+            await new.wait_for_run(run_id, "completed")
+            assert await new.pool.fetch(_JOBS, run_id, ["ports", "http"]) == finished_jobs
+            for site in sites:
+                assert await new.pool.fetchval(_FINDINGS, f"http://{site.host}:{site.port}/.env") == 1
+            assert await new.pool.fetch(_REPEATED_EVENTS) == []
+            assert "invariants hold" in await new.command("doctor", "--invariants")
 
 
 TENANT_APPLICATION = """

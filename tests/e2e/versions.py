@@ -15,6 +15,7 @@ from uuid import UUID
 
 import pytest
 from temporalio.client import Client as Temporal
+from temporalio.client import WorkflowHistory
 
 from deploy.dist import UV
 from runlane.cli.client import PROFILE_FILE, ApiClient, ClientProfile, read_profile
@@ -141,10 +142,15 @@ async def enqueue_for_tomorrow(version: Version) -> UUID:
         return (await asyncio.to_thread(later.enqueue, "delayed")).id
 
 
+async def fetch_history(folder: Path, run_id: str) -> WorkflowHistory:
+    """Return the history of a run's latest workflow."""
+    temporal = await Temporal.connect(running_environment(folder)["RUNLANE_TEMPORAL_ADDRESS"])
+    return await temporal.get_workflow_handle(names.run_workflow_id(UUID(run_id))).fetch_history()
+
+
 async def read_commands(folder: Path, run_id: str) -> tuple[str, ...]:
     """Describe the commands of a run's latest workflow, which must have had no trouble with replaying."""
-    temporal = await Temporal.connect(running_environment(folder)["RUNLANE_TEMPORAL_ADDRESS"])
-    history = await temporal.get_workflow_handle(names.run_workflow_id(UUID(run_id))).fetch_history()
+    history = await fetch_history(folder, run_id)
     failures = [event.workflow_task_failed_event_attributes.failure.message for event in history.events]
     assert [message for message in failures if "nondetermin" in message.lower()] == []
     return describe(history)

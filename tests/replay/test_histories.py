@@ -27,7 +27,7 @@ _HAS_ORDER_OF_PYTHON_3_11: Final = {"run_hosts_flow"}
 
 On Python 3.11, it woke its caller one turn of the event loop later than it does since 3.12. Version 0.3.0 ran
 on both, and a history does not say on which, so no workflow code can replay both orders. We keep that of
-0.3.0's images. The sweep replaces a workflow that has the other: see `test_stuck_workflows.py`.
+0.3.0's images. The sweep replaces a workflow that has the other: see `test_upgrade_from_0_3_0.py`.
 """
 
 
