@@ -4,9 +4,9 @@
 #   make scan TARGET=example.com ARGS="--report report.html"
 ARGS ?=
 
-.PHONY: help scan demo test test-all test-servers stress mutants test-checks test-deploy test-kubernetes test-llm coverage check docs pictures bench bench-scan bench-estate bench-exposures bench-peers bench-docs chaos up down doctor setup dist bundles images push publish lock record-histories freeze
+.PHONY: help scan demo test test-all test-servers stress mutants test-checks test-deploy test-kubernetes test-llm coverage check docs pictures bench bench-scan bench-estate bench-exposures bench-peers bench-docs chaos up down doctor setup dist bundles images push publish lock record-histories schema freeze
 
-help demo test test-all test-servers stress mutants test-checks test-deploy test-kubernetes test-llm coverage check docs pictures bench bench-scan bench-estate bench-exposures bench-peers bench-docs chaos up down doctor setup dist bundles images push publish lock record-histories freeze:
+help demo test test-all test-servers stress mutants test-checks test-deploy test-kubernetes test-llm coverage check docs pictures bench bench-scan bench-estate bench-exposures bench-peers bench-docs chaos up down doctor setup dist bundles images push publish lock record-histories schema freeze:
 	@./dev $@ $(ARGS)
 
 # Each target is quoted, because a URL may contain shell syntax.

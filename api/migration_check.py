@@ -7,13 +7,13 @@ returns 200, while `/readyz` and all authenticated routes return 503.
 import asyncio
 
 from runlane.db.connection import Pool
-from runlane.maintenance.migrate import require_current, retry_check
+from runlane.maintenance.version_check import require_current, retry_check
 
 
 class MigrationCheck:
-    """Checks that the database schema has all migrations.
+    """Checks that the database belongs to this version.
 
-    A successful check is not repeated, because a schema is not downgraded while the API is running.
+    A successful check is not repeated, because the database itself refuses the writes of another version.
     """
 
     def __init__(self, pool: Pool) -> None:
@@ -21,7 +21,7 @@ class MigrationCheck:
         self._is_current = False
 
     async def require(self) -> None:
-        """Raise `Unavailable` (`schema.behind`) if migrations are missing. Database errors are not caught."""
+        """Raise `Unavailable` if the database is another version's. Database errors are not caught."""
         if self._is_current:
             return
         async with self._pool.acquire() as conn:

@@ -3,15 +3,17 @@
 import asyncio
 import os
 import re
+from typing import Any
 
 from alembic import context
-from sqlalchemy import Connection, event, text
+from sqlalchemy import Connection, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from migrations.sql import execute
 from runlane.db.connection import connect_options
 from runlane.db.tables import metadata
-from runlane.maintenance.migrate import LOCK_TIMEOUT, read_member_views
+from runlane.maintenance.migrate import read_script
+from runlane.maintenance.migration_locks import SESSION_NAME
 
 
 def _url() -> str:
@@ -42,21 +44,22 @@ def _drop_member_views(connection: Connection) -> None:
 def _create_member_views(connection: Connection) -> None:
     """Restore the views before the transaction commits, so that no other session finds them missing."""
     if not _is_autocommit(connection):
-        execute(read_member_views())
+        execute(read_script("member_views.sql"))
 
 
 def _run(connection: Connection) -> None:
-    connection.execute(text(f"SET lock_timeout = '{LOCK_TIMEOUT}'"))
-    connection.commit()
     context.configure(
         connection=connection,
         transaction_per_migration=True,
+        version_table="schema_revision",
         target_metadata=metadata,
         include_name=_include_name,
         compare_server_default=True,
         autogenerate_plugins=["alembic.autogenerate.*", "~alembic.autogenerate.comments"],
     )
     if "destination_rev" in context.get_context().opts:  # Commands such as `alembic check` only read.
+        driver: Any = connection.connection.dbapi_connection
+        driver.run_async(lambda conn: conn.execute(read_script("revision_table.sql")))
         event.listen(connection, "begin", _admit_all_rows)
         event.listen(connection, "begin", _drop_member_views)
         event.listen(connection, "commit", _create_member_views)
@@ -66,7 +69,7 @@ def _run(connection: Connection) -> None:
 
 async def _main() -> None:
     uncached = {"statement_cache_size": 0, "prepared_statement_cache_size": 0}  # For poolers.
-    options = connect_options(_url(), "runlane-migrate") | uncached
+    options = connect_options(_url(), SESSION_NAME) | uncached
     engine = create_async_engine("postgresql+asyncpg://", connect_args=options)
     try:
         async with engine.connect() as connection:

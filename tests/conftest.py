@@ -55,7 +55,6 @@ E2E_GROUPS = {
             "test_bus_chaos",
             "test_chaos",
             "test_managed_services",
-            "test_rolling_upgrade",
             "test_run_visibility",
         ),
         "load",

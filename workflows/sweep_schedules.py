@@ -164,7 +164,8 @@ async def _find_ended(client: Client, state: SweepState) -> WorkflowExecutionDes
             if error.status is RPCStatusCode.NOT_FOUND:
                 return None
             raise
-        if described.status is not WorkflowExecutionStatus.RUNNING:
+        # An upgrade terminates a running sweep, which says nothing about its health.
+        if described.status not in (WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.TERMINATED):
             return described
     return None
 

@@ -43,6 +43,7 @@ from runlane.clients.storage import Storage, StorageRejected
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.db.connection import Record, is_behind_pooler, open_connection
+from runlane.db.version import own_version
 from runlane.knowledge.feeds.model import FEEDS
 from runlane.knowledge.feeds.service import summarize
 from runlane.maintenance import db_health
@@ -133,7 +134,7 @@ async def _check_postgres(site: Installation) -> str:
                     raise Unhealthy(DIRECT_URL_REQUIRED)
                 async with limit_lock_waits(conn):
                     site.snapshot = await load_snapshot(conn)
-    return f"accepts new data, schema at {site.snapshot.revision}"
+    return f"accepts new data, schema of {own_version()}"
 
 
 async def _check_clock(site: Installation) -> str:

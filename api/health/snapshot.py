@@ -20,7 +20,7 @@ from runlane.db.connection import Connection, Record, register_codecs
 from runlane.db.parking import ParkedUnit, list_parked
 from runlane.db.tables import members, permission_groups
 from runlane.knowledge.feeds.service import FeedRow, list_feeds
-from runlane.maintenance import migrate, workflow_health
+from runlane.maintenance import version_check, workflow_health
 from runlane.maintenance.db_health import probe_disk
 from runlane.maintenance.heartbeats import LOST_AFTER, LostHost, list_lost_hosts
 from runlane.maintenance.recovery import omit_open_runs
@@ -112,7 +112,6 @@ WHERE w.deleted_at IS NULL AND s.deleted_at IS NULL AND w.drained_at IS NULL ORD
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    revision: str | None
     now: datetime
     clock_offset_s: float
     """How far the database's clock is at least ahead of this process's. Negative if it is behind."""
@@ -157,7 +156,7 @@ async def limit_lock_waits(conn: Connection) -> AsyncIterator[None]:
 async def load_snapshot(conn: Connection) -> Snapshot:
     """Read the state, or raise `Unhealthy` if the schema is behind or the disk is full."""
     try:
-        await migrate.require_current(conn)
+        await version_check.require_current(conn)
         await probe_disk(conn)
     except Unavailable as error:
         raise Unhealthy(error.detail) from error
@@ -172,7 +171,6 @@ async def load_snapshot(conn: Connection) -> Snapshot:
     first = await query.fetch_values(conn, select_workspaces(None))
     parked = await list_parked(conn)
     return Snapshot(
-        await migrate.get_revision(conn),
         **progress,
         clock_offset_s=(progress["now"] - expected).total_seconds(),
         operated_workspaces={None, *first, *operated},

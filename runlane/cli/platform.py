@@ -28,7 +28,7 @@ from runlane.cli.client import (
     read_profile,
     write_profile,
 )
-from runlane.cli.commands.processes import migrate_database
+from runlane.cli.commands.migration import describe_rebuilds, inspect_installation, migrate_database
 from runlane.cli.local_credential import ensure_local_credential
 from runlane.cli.output import note
 from runlane.cli.seed import Seeded, register_connectors, seed_workspace
@@ -37,6 +37,7 @@ from runlane.core.errors import Unavailable
 from runlane.core.processes import python_argv
 from runlane.db.connection import open_connection, open_pool, open_transaction
 from runlane.db.errors import DRIVER_ERRORS
+from runlane.local.embedded import upgrade_backup
 from runlane.local.embedded.errors import StackError
 from runlane.local.embedded.fork_server import ForkServer, fork_server_environment
 from runlane.local.embedded.processes import ProcessSpec
@@ -160,6 +161,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
     for warning in describe_unknown_variables():
         note(f"warning: {warning}")
     commands = load_commands(configured.connector_dir)
+    await upgrade_backup.draft_backup(options.state_dir, note)
     async with Stack.open(
         options.state_dir,
         env,
@@ -172,9 +174,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
             stack.check_port("api")
         url = f"http://127.0.0.1:{stack.port('api')}"
         settings = _settings(stack.environment() | {"RUNLANE_API_URL": url})
-        # In a process of its own, so that Alembic does not stay in the supervisor's memory.
-        migration = ProcessSpec("migrate", python_argv("runlane.cli", "admin", "migrate"))
-        await migrate_database(settings, lambda _: stack.run_once(migration), enable_noop=options.enable_noop)
+        await _migrate(stack, settings, enable_noop=options.enable_noop)
         seeded = await _seed(options, settings)
         if manifests := [command.manifest for command in commands.values()]:
             await register_connectors(settings, UUID(seeded.profile.workspace_id), manifests)
@@ -193,6 +193,28 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         finally:
             while starter.cancel():  # asyncpg can swallow a cancellation.
                 await asyncio.wait([starter], timeout=1)
+
+
+async def _migrate(stack: Stack, settings: Settings, *, enable_noop: bool) -> None:
+    """Bring the database to this version, and keep the backup if that is an upgrade."""
+    try:
+        state, in_use = await inspect_installation(settings)
+        if not (state.is_current or state.is_empty or state.is_interrupted):
+            if not (backup := upgrade_backup.keep_draft(stack.folder)):
+                raise StackError(
+                    "The database must be upgraded, but Runlane cannot back it up. Make a backup, run "
+                    "`runlane admin migrate`, and start again. See docs/operations/upgrading.md."
+                )
+            note(f"Upgrading. To roll back, restore {backup}.")
+    finally:
+        upgrade_backup.drop_draft(stack.folder)
+    if in_use:
+        note(describe_rebuilds(in_use, {}))
+    # In a process of its own, so that Alembic does not stay in the supervisor's memory.
+    migration = ProcessSpec("migrate", python_argv("runlane.cli", "admin", "migrate"))
+    apply = None if state.is_current else partial(stack.run_once, migration)
+    await migrate_database(settings, apply, enable_noop=enable_noop)
+    upgrade_backup.record_version(stack.folder)
 
 
 async def _choose_processes(

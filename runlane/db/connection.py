@@ -11,6 +11,7 @@ import orjson
 from runlane.core.errors import Unavailable
 from runlane.db.errors import DRIVER_ERRORS, is_unavailable
 from runlane.db.urls import parse_url
+from runlane.db.version import own_version
 from runlane.db.watchdog import Watchdog, WatchedConnection
 
 if TYPE_CHECKING:
@@ -55,7 +56,9 @@ _SET_CONFIG: Final = "SELECT set_config(key, value, false) FROM unnest($1::text[
 
 
 def connect_options(url: str, name: str, timeout_s: float = CONNECT_TIMEOUT_S) -> dict[str, Any]:
-    """Return the arguments of `asyncpg.connect` for a libpq URL. `name` appears in pg_stat_activity.
+    """Return the arguments of `asyncpg.connect` for a libpq URL.
+
+    pg_stat_activity shows `name` and this process's version, which the database checks on each write.
 
     Raises:
         ValueError: The URL is invalid.
@@ -65,17 +68,19 @@ def connect_options(url: str, name: str, timeout_s: float = CONNECT_TIMEOUT_S) -
         "dsn": parsed.dsn,
         "timeout": parsed.connect_timeout_s or timeout_s,
         # PgBouncer rejects most other parameters at startup.
-        "server_settings": {"application_name": name, "timezone": "UTC"},
+        "server_settings": {"application_name": f"{name} {own_version()}", "timezone": "UTC"},
     }
 
 
 @asynccontextmanager
 async def open_connection(
-    url: str, name: str = "runlane", timeout_s: float = CONNECT_TIMEOUT_S
+    url: str, name: str = "runlane", timeout_s: float = CONNECT_TIMEOUT_S, *, statement_timeout_s: float = 0
 ) -> AsyncIterator[Connection]:
-    """Open one connection for a short task. `timeout_s` limits connecting and each statement."""
+    """Open one connection for a task. `timeout_s` limits connecting, and by default each statement."""
     options = connect_options(url, name, timeout_s)
-    conn = await asyncpg.connect(**options, command_timeout=timeout_s, statement_cache_size=0)
+    conn = await asyncpg.connect(
+        **options, command_timeout=statement_timeout_s or timeout_s, statement_cache_size=0
+    )
     try:
         yield conn
     finally:

@@ -1,44 +1,70 @@
-"""Schema migration, and the startup check that the schema is recent enough.
+"""The upgrade of a database from any earlier version to this one.
 
-The check accepts a schema that is newer than the code, which allows rolling upgrades. It rejects an older
-schema, which may lack tables or columns that the code needs.
+It has three parts, and an interrupted upgrade completes when it is repeated:
+
+1. One transaction fences the database, so that no process can write. A refusal comes before that.
+2. Each missing migration is applied.
+3. One transaction hands the database to this version.
+
+Only `migrations/` knows what earlier versions stored.
 """
 
 import asyncio
-import re
 import threading
-from collections.abc import Awaitable, Callable
-from datetime import timedelta
-from functools import cache, partial
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from functools import cache
 from importlib import resources
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import asyncpg
 import structlog
 
-from runlane.core.backoff import Backoff, pause
-from runlane.core.errors import Unavailable
+from migrations import survey
+from runlane.core.errors import Conflict
 from runlane.db.connection import Connection, open_connection
-from runlane.db.errors import DRIVER_ERRORS
-from runlane.maintenance.upgrade_check import require_upgradable
+from runlane.db.tables import metadata
+from runlane.db.version import is_newer, own_version
+from runlane.maintenance.migration_locks import SESSION_NAME, run_unblocked
+from runlane.maintenance.version_check import describe_newer
 
-if TYPE_CHECKING:  # Every process checks the schema, but only migrations need Alembic.
+if TYPE_CHECKING:  # Every start of `runlane up` inspects the database, but only migrations need Alembic.
     from alembic.config import Config
 
 log = structlog.get_logger(__name__)
 
-SCHEMA_BEHIND_CODE: Final = "schema.behind"
-
-LOCK_TIMEOUT: Final = "5s"
-"""A migration that waits for a lock blocks all queries behind it, so it gives up quickly."""
-
-_MIN_RETRY_DELAY: Final = timedelta(milliseconds=200)
-_MAX_RETRY_DELAY: Final = timedelta(seconds=2)
-_REVISION: Final = re.compile(r"""^revision\b[^=]*=\s*["'](\w+)""", re.MULTILINE)
-_DOWN_REVISION: Final = re.compile(r"""^down_revision\b[^=]*=\s*["'](\w+)""", re.MULTILINE)
+ATTEMPT_WAIT_S: Final = 60.0
+"""How long an upgrade waits for running attempts. A killed worker counts as online for half of it."""
+_POLL_S: Final = 0.5
+_STATEMENT_TIMEOUT_S: Final = 3_600.0
 _ALEMBIC_LOCK: Final = threading.Lock()
 """Alembic keeps the current connection in module globals, so concurrent upgrades would mix up databases."""
+
+_EXISTING_TABLES: Final = "SELECT name FROM unnest($1::text[]) AS name WHERE to_regclass(name) IS NOT NULL"
+_TRIGGER: Final = """
+CREATE OR REPLACE TRIGGER check_version BEFORE INSERT OR UPDATE OR DELETE ON {table}
+  FOR EACH STATEMENT EXECUTE FUNCTION runlane_check_version();
+"""
+_SET_VERSION: Final = """
+CREATE OR REPLACE FUNCTION runlane_version() RETURNS text LANGUAGE sql STABLE RETURN '{version}'
+"""
+# The fence has stopped whatever was still online.
+_FORGET_PROCESSES: Final = """
+UPDATE work_kinds SET live_until = now() WHERE live_until > now();
+UPDATE release_workers SET live_until = now() WHERE live_until > now();
+DELETE FROM process_heartbeats
+"""
+_RECORD_UPGRADE: Final = "INSERT INTO upgrades (version) SELECT $1 WHERE EXISTS (SELECT FROM workspaces)"
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseState:
+    """What `upgrade` would find."""
+
+    is_current: bool
+    is_empty: bool
+    is_interrupted: bool
+    """An upgrade has fenced it, so the version that it comes from can no longer run."""
 
 
 def _config(url: str) -> Config:
@@ -50,122 +76,128 @@ def _config(url: str) -> Config:
     return config
 
 
-async def check_upgrade(url: str) -> None:
-    """Raise the errors of `require_upgradable`. `url` must connect as the role that owns the schema."""
-    async with open_connection(url) as conn:
-        await require_upgradable(conn, await get_revision(conn), revisions())
-
-
-async def upgrade(url: str) -> None:
-    """Apply the missing migrations. `url` must connect as the role that owns the schema.
-
-    Alembic runs in a thread, because the migrations start their own event loop.
-
-    Raises:
-        Conflict: As for `require_upgradable`. No migration has been applied.
-    """
-    from alembic import command
-
-    await check_upgrade(url)
-
-    def run() -> None:
-        with _ALEMBIC_LOCK:
-            command.upgrade(_config(url), "head")
-
-    await asyncio.to_thread(run)
-
-
-async def is_at_head(url: str) -> bool:
-    """Return whether the database has all of this release's migrations, without importing Alembic.
-
-    After a rollback it also has a newer release's, which Alembic would reject.
-    """
-    async with open_connection(url) as conn:
-        return not is_behind(await get_revision(conn))
-
-
-def read_member_views() -> str:
-    """Return the script that recreates the views for members who are limited to projects."""
-    return resources.files("migrations").joinpath("member_views.sql").read_text()
-
-
-async def refresh_member_views(url: str) -> None:
-    """Recreate the members' views, whose file can change without a migration, unless the schema is newer."""
-    async with open_connection(url) as conn:
-        if await get_revision(conn) == head():
-            await conn.execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; {read_member_views()}")
-
-
 @cache
 def revisions() -> tuple[str, ...]:
-    """Return the Alembic revisions of this release, newest first, without importing the migration files."""
-    folder = Path(str(resources.files("migrations"))) / "versions"
-    texts = [path.read_text() for path in folder.glob("*.py")]
-    parents = {_first_match(_REVISION, text): _first_match(_DOWN_REVISION, text) for text in texts}
-    (newest,) = parents.keys() - parents.values()
-    chain = [newest]
-    while earlier := parents[chain[-1]]:
-        chain.append(earlier)
-    return tuple(chain)
+    """Return the Alembic revisions of this version, newest first."""
+    from alembic.script import ScriptDirectory
+
+    return tuple(each.revision for each in ScriptDirectory.from_config(_config("")).walk_revisions())
 
 
 def head() -> str:
-    """Return the newest Alembic revision of this release."""
+    """Return the newest Alembic revision of this version."""
     return revisions()[0]
 
 
-def is_behind(revision: str | None) -> bool:
-    """Return whether a schema lacks migrations. An unknown revision is assumed to be a newer release's."""
-    return revision is None or revision in revisions()[1:]
+def read_script(name: str) -> str:
+    """Return one of the SQL files in `migrations/` that belong to no revision."""
+    return resources.files("migrations").joinpath(name).read_text()
 
 
-async def get_revision(conn: Connection) -> str | None:
-    """Return the database's revision, or None if it has never been migrated."""
-    try:
-        revision: str | None = await conn.fetchval("SELECT version_num FROM alembic_version")
-    except asyncpg.UndefinedTableError:
-        return None
-    return revision
-
-
-async def require_current(conn: Connection) -> None:
-    """Check that the database has all of this release's migrations.
+async def inspect_database(conn: Connection) -> DatabaseState:
+    """Find out whether a database needs an upgrade. It only reads.
 
     Raises:
-        Unavailable: `schema.behind` if migrations are missing.
+        Conflict: `upgrade.roles` or `upgrade.newer`, if the upgrade would be refused.
     """
-    found = await get_revision(conn)
-    if is_behind(found):
-        detail = f"The schema revision is {found or 'missing'}, but {head()} is required."
-        raise Unavailable(f"{detail} Run `runlane admin migrate`.", code=SCHEMA_BEHIND_CODE)
+    if not await conn.fetchval("SELECT to_regrole('runlane_worker') IS NOT NULL"):
+        detail = (
+            "The database role runlane_worker is missing. The database was not changed. Run this version's "
+            "postgres-init.sql as described in docs/operations/managed-services.md, and then migrate again."
+        )
+        raise Conflict(detail, code="upgrade.roles")
+    is_fenced = await conn.fetchval("SELECT to_regproc('runlane_version') IS NOT NULL")
+    version = await conn.fetchval("SELECT runlane_version()") if is_fenced else None
+    if version and is_newer(version):
+        raise Conflict(describe_newer(version), code="upgrade.newer")
+    return DatabaseState(
+        is_current=version == own_version(),
+        is_empty=not await survey.is_installed(conn),
+        is_interrupted=is_fenced and version is None,
+    )
 
 
-async def wait_for_schema(url: str, stop: asyncio.Event) -> bool:
-    """Wait until the database is reachable and migrated. Return False if `stop` is set first."""
-    return await retry_check(partial(_connect_and_check, url), stop)
+async def upgrade(url: str) -> None:
+    """Bring a database to this version. `url` must connect as the role that owns the schema.
 
-
-async def retry_check(check: Callable[[], Awaitable[None]], stop: asyncio.Event) -> bool:
-    """Retry a schema check until it passes, logging each failure. Return False if `stop` is set first."""
-    backoff = Backoff(_MIN_RETRY_DELAY, _MAX_RETRY_DELAY)
-    while not stop.is_set():
+    Raises:
+        Conflict: As for `inspect_database` and `run_unblocked`, or `upgrade.workers_running`.
+    """
+    async with _connect(url) as conn:
+        state = await inspect_database(conn)
+    if state.is_current:  # That file can change without a migration.
+        async with _connect(url) as conn:
+            await conn.execute(f"SET LOCAL lock_timeout = '5s'; {read_script('member_views.sql')}")
+        return
+    while True:
         try:
-            await check()
-        except Unavailable as error:
-            log.warning("schema_behind", detail=error.detail)
-        except DRIVER_ERRORS as error:
-            log.warning("server_unavailable", server="postgresql", error=str(error)[:200])
+            await run_unblocked(url, _upgrade(url, state))
+        except asyncpg.DeadlockDetectedError:  # With a session that still uses the database.
+            log.warning("migration_repeated")
         else:
-            return True
-        await pause(backoff.next(), stop)
-    return False
+            return
 
 
-async def _connect_and_check(url: str) -> None:
-    async with open_connection(url) as conn:
-        await require_current(conn)
+def _connect(url: str) -> AbstractAsyncContextManager[Connection]:
+    return open_connection(url, SESSION_NAME, statement_timeout_s=_STATEMENT_TIMEOUT_S)
 
 
-def _first_match(pattern: re.Pattern[str], text: str) -> str:
-    match = pattern.search(text)
-    return match[1] if match else ""
+async def _upgrade(url: str, state: DatabaseState) -> None:
+    async with _connect(url) as conn:
+        await _fence(conn, has_workers=not (state.is_empty or state.is_interrupted))
+    await asyncio.to_thread(_apply_migrations, url)  # They start their own event loop.
+    async with _connect(url) as conn, conn.transaction():
+        await conn.execute("SET LOCAL runlane.migrating = 'on'")
+        await _guard_tables(conn)
+        await conn.execute(read_script("member_views.sql"))
+        await conn.execute(_FORGET_PROCESSES)
+        await conn.execute(_RECORD_UPGRADE, own_version())
+        await conn.execute(_SET_VERSION.format(version=own_version()))
+
+
+async def _fence(conn: Connection, *, has_workers: bool) -> None:
+    """Refuse all writes, once no attempt is running. Its worker could not store the result any more."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + ATTEMPT_WAIT_S
+    while True:
+        async with conn.transaction():
+            await conn.execute("SET LOCAL runlane.migrating = 'on'")  # Otherwise the owner sees no rows.
+            if not (busy := await _lock_out_claims(conn) if has_workers else []):
+                await conn.execute(read_script("revision_table.sql"))
+                revision = await conn.fetchval("SELECT version_num FROM schema_revision")
+                if revision and revision not in revisions():
+                    raise Conflict(describe_newer(None), code="upgrade.newer")
+                await conn.execute(read_script("fence.sql"))
+                await _guard_tables(conn)
+                return
+        if clock() > deadline:
+            detail = (
+                f"These queue workers are still running tasks: {', '.join(busy)}. The database was not "
+                "changed. Stop them, and then migrate again."
+            )
+            raise Conflict(detail, code="upgrade.workers_running")
+        await asyncio.sleep(_POLL_S)
+
+
+async def _lock_out_claims(conn: Connection) -> list[str]:
+    """Return the workers that are running attempts. If there are none, none can claim until the commit."""
+    if busy := await survey.list_busy_workers(conn):
+        return busy
+    await conn.execute("LOCK work_items IN SHARE ROW EXCLUSIVE MODE")
+    return await survey.list_busy_workers(conn)
+
+
+async def _guard_tables(conn: Connection) -> None:
+    if tables := await conn.fetch(_EXISTING_TABLES, sorted(metadata.tables)):
+        await conn.execute("".join(_TRIGGER.format(table=name) for (name,) in tables))
+
+
+def _apply_migrations(url: str) -> None:
+    from alembic import command
+    from sqlalchemy.exc import DBAPIError
+
+    try:
+        with _ALEMBIC_LOCK:
+            command.upgrade(_config(url), "head")
+    except DBAPIError as error:  # Callers see the same errors for statements with and without SQLAlchemy.
+        raise (error.orig and error.orig.__cause__) or error from None

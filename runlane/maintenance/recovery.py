@@ -400,6 +400,14 @@ async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
     return await query.fetch_values(conn, _RESTART_RUNS, run_ids)
 
 
+async def restart_open_runs(conn: Connection) -> int:
+    """Make each unfinished run adopt its state anew, in a new workflow if it has none. Count them."""
+    disown = update(job_histories).filter_by(closed_at=None).values(owner=None, owner_started_at=None)
+    run_ids = await query.fetch_values(conn, disown.returning(job_histories.c.id))
+    await restart_runs(conn, run_ids)
+    return len(run_ids)
+
+
 async def nudge_unowned(conn: Connection, limit: int) -> int:
     """Find jobs whose scan worker was lost, and nudge the jobs' workflows to recover them.
 

@@ -9,13 +9,13 @@ Source: `docs/adr/0053-pause-side-effects-after-a-restore.md`.
 
 from typing import Final
 
-from sqlalchemy import delete, select, update
+from sqlalchemy import delete, select
 
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.tables import job_histories, pauses, process_heartbeats, sessions, sign_in_links, work_items
-from runlane.maintenance.recovery import restart_runs
+from runlane.db.tables import pauses, process_heartbeats, sessions, sign_in_links, work_items
+from runlane.maintenance.recovery import restart_open_runs
 from runlane.registry.lifecycle.pending_reason import PauseLevel
 from runlane.registry.policies.pauses import NewPause, create_pause, end_pause
 from runlane.work.leases import expire_leases
@@ -51,8 +51,7 @@ async def hold_work(conn: Connection) -> None:
     for worker in await query.fetch_values(conn, workers):
         await expire_leases(conn, worker)
     # A surviving workflow remembers batches that the database does not, so it has to adopt its run again.
-    disown = update(job_histories).filter_by(closed_at=None).values(owner=None, owner_started_at=None)
-    await restart_runs(conn, await query.fetch_values(conn, disown.returning(job_histories.c.id)))
+    await restart_open_runs(conn)
     await conn.execute(_ASSUME_TICKET_ATTEMPTS)
     await conn.execute(_FORGET_SERVICE_STATES, timeout=_TIMEOUT_S)
 

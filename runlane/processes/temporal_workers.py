@@ -35,7 +35,7 @@ from runlane.core.backoff import Backoff
 from runlane.core.crypto import Keyring
 from runlane.core.tasks import run_supervised, unless_stopped
 from runlane.db.connection import Pool, open_pool
-from runlane.db.errors import is_transient
+from runlane.db.errors import DRIVER_ERRORS, is_transient
 from runlane.db.parking import report_loop_failure
 from runlane.processes import command_relay
 from runlane.processes.database import (
@@ -45,6 +45,7 @@ from runlane.processes.database import (
     monitor_database,
     retry_forever,
 )
+from runlane.processes.workflow_replacement import replace_workflows
 from runlane.registry.lifecycle.metrics import initialize_job_metrics, initialize_run_metrics
 from runlane.settings import Settings
 from runlane.telemetry import health
@@ -85,13 +86,25 @@ async def connect_temporal(settings: Settings) -> Client:
     )
 
 
+async def _connect(settings: Settings, name: str) -> tuple[Client, Pool]:
+    """Connect a Temporal worker, and wait until no workflow of an earlier version is left for it."""
+    client = await connect_temporal(settings)
+    pool = await connect_database(settings, name)
+    errors = (*_CONNECTION_ERRORS, *DRIVER_ERRORS)
+    try:
+        await retry_forever("temporal", partial(replace_workflows, pool, client), errors)
+    except BaseException:
+        pool.terminate()
+        raise
+    return client, pool
+
+
 async def run_core(settings: Settings, stop: asyncio.Event) -> None:
     """Run workflows, their activities and the command relay until `stop` is set.
 
     Running activities are then given time to finish.
     """
-    client = await unless_stopped(connect_temporal(settings), stop)
-    pool = await unless_stopped(connect_database(settings, "runlane-core"), stop)
+    client, pool = await unless_stopped(_connect(settings, "runlane-core"), stop)
     activities = RunActivities(pool, heartbeat_s=BATCH_HEARTBEAT_TIMEOUT_S)
     worker = Worker(
         client,
@@ -163,8 +176,7 @@ async def run_results(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
-    client = await unless_stopped(connect_temporal(settings), stop)
-    pool = await unless_stopped(connect_database(settings, "runlane-results"), stop)
+    client, pool = await unless_stopped(_connect(settings, "runlane-results"), stop)
     worker = Worker(
         client,
         task_queue=names.RESULT_QUEUE,
@@ -183,8 +195,7 @@ async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
 
     It has its own connection pool, so that a long cleanup cannot delay the storing of scan results.
     """
-    client = await unless_stopped(connect_temporal(settings), stop)
-    pool = await unless_stopped(connect_database(settings, "runlane-sweeps"), stop)
+    client, pool = await unless_stopped(_connect(settings, "runlane-sweeps"), stop)
     config = settings.storage
     buckets = SweepBuckets(Storage(config), Storage(config, names.AUDIT_BUCKET))
     worker = Worker(
@@ -203,8 +214,7 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
 
     It has its own connection pool. Deliveries in progress are given time to finish.
     """
-    client = await unless_stopped(connect_temporal(settings), stop)
-    pool = await unless_stopped(connect_database(settings, "runlane-deliveries"), stop)
+    client, pool = await unless_stopped(_connect(settings, "runlane-deliveries"), stop)
     policy = EgressPolicy.from_settings(
         settings.outbound_allowed_networks, settings.platform_urls, settings.outbound_proxy_hosts
     )

@@ -13,12 +13,18 @@ from runlane.work.states import running_sql
 
 _MAX_NAMES: Final = 8
 
+_MAX_HOST_CHARS: Final = 60
+
 # Index: work_items_leases.
 _RUNNING: Final = f"SELECT kind FROM work_items w WHERE {running_sql('w')} AND starts_with(worker, $1)"
 
 
 def name_host() -> str:
-    return socket.gethostname()[:60]
+    return socket.gethostname()[:_MAX_HOST_CHARS]
+
+
+def is_on_host(worker: str, host: str) -> bool:
+    return worker.rpartition(".")[0] == host[:_MAX_HOST_CHARS]
 
 
 def name_worker(pid: int) -> str:

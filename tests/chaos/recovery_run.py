@@ -176,7 +176,7 @@ class _Scenario:
         )
         await self._until_true(
             "SELECT count(*) = 2 FROM pg_stat_activity"
-            " WHERE application_name = 'runlane-relay' AND state_change > now() - interval '2 s'"
+            " WHERE application_name ^@ 'runlane-relay ' AND state_change > now() - interval '2 s'"
         )
         os.kill(leader := self._stack.pid("lanes"), signal.SIGSTOP)
         standby = self._stack.pid("standby")

@@ -23,7 +23,7 @@ from runlane.local.embedded.fork_server import ForkServer
 from runlane.local.embedded.processes import ProcessSpec
 from tests.chaos import step_tasks
 from tests.e2e.installation import Installation, open_installation, until
-from tests.e2e.rolling_upgrade import PAUSE_S, RETRYABLE, STARTUP_TIMEOUT_S, count_startups
+from tests.e2e.replicas import PAUSE_S, RETRYABLE, STARTUP_TIMEOUT_S, count_startups
 from tests.support.paths import ROOT
 from tests.support.tuned_cli import ENTRY_POINT
 

@@ -1,8 +1,8 @@
 """The recorder of what a release must keep compatible. Run it with `make freeze`.
 
-It saves the event schemas and the required fields of Temporal's payloads, and lists the digests of the new
-migrations and event schemas in `released.txt`, under the version in `pyproject.toml`. Until that version is
-published, `--again` replaces its entries. Those of earlier versions are never replaced.
+It saves the event schemas, and lists the digests of the new migrations and event schemas in `released.txt`,
+under the version in `pyproject.toml`. Until that version is published, `--again` replaces its entries. The
+migrations of earlier versions are never replaced.
 """
 
 import hashlib
@@ -15,8 +15,7 @@ from typing import Final
 
 from runlane.bridge.events.catalog import LEAVES
 from runlane.bridge.events.payloads.base import EVENT_SCHEMA_VERSION
-from tests.replay.payload_types import record_baseline
-from tests.support.event_compatibility import get_shapes
+from tests.support.event_compatibility import breaking_changes, get_shapes
 from tests.support.paths import ROOT
 
 
@@ -67,11 +66,17 @@ class ReleasedFiles:
 
 
 MIGRATIONS: Final = ReleasedFiles(
-    ROOT / "migrations", ("*.py", "*.sql"), editable=("__init__.py", "env.py", "member_views.sql")
+    ROOT / "migrations",
+    ("*.py", "*.sql"),
+    editable=(
+        *("__init__.py", "env.py", "survey.py"),
+        *("fence.sql", "member_views.sql", "revision_table.sql", "schema.sql"),
+    ),
 )
 """No revision reads the editable files. The members' views are recreated by each `runlane admin migrate`."""
 
-EVENT_SCHEMAS: Final = ReleasedFiles(ROOT / "tests/contracts", ("events-*.json",))
+EVENT_SCHEMAS: Final = ROOT / f"tests/contracts/events-v{EVENT_SCHEMA_VERSION}.json"
+"""Those of the latest release. They cover the earlier ones, because no release may break them."""
 
 
 def main() -> None:
@@ -81,11 +86,11 @@ def main() -> None:
             f"{version} is already frozen. Raise the version in pyproject.toml or, "
             f"if nobody has installed {version} yet, run `make freeze ARGS=--again`."
         )
-    events = EVENT_SCHEMAS.folder / f"events-v{EVENT_SCHEMA_VERSION}-{version}.json"
-    events.write_text(json.dumps(get_shapes(LEAVES.values()), indent=1, sort_keys=True) + "\n")
-    record_baseline()
+    shapes = get_shapes(LEAVES.values())
+    if EVENT_SCHEMAS.exists() and (broken := breaking_changes(json.loads(EVENT_SCHEMAS.read_text()), shapes)):
+        sys.exit(f"Make these changes compatible, or increase EVENT_SCHEMA_VERSION: {'; '.join(broken)}")
+    EVENT_SCHEMAS.write_text(json.dumps(shapes, indent=1, sort_keys=True) + "\n")
     MIGRATIONS.record(version)
-    EVENT_SCHEMAS.record(version)
 
 
 if __name__ == "__main__":

@@ -204,8 +204,8 @@ class Installation:
     async def _waits_for_lock(self, program: str) -> bool:
         return bool(
             await self.pool.fetchval(
-                "SELECT 1 FROM pg_stat_activity WHERE application_name = $1 AND wait_event_type = 'Lock'",
-                program,
+                "SELECT 1 FROM pg_stat_activity WHERE application_name ^@ $1 AND wait_event_type = 'Lock'",
+                f"{program} ",
             )
         )
 

@@ -100,4 +100,4 @@ async def get_listeners(installation: Installation) -> set[str]:
     rows = await installation.pool.fetch(
         "SELECT application_name FROM pg_stat_activity WHERE state = 'idle' AND query LIKE 'LISTEN %'"
     )
-    return {row["application_name"] for row in rows} - {"runlane-relay"}  # The relay also runs queries.
+    return {name.split()[0] for (name,) in rows} - {"runlane-relay"}  # The relay also runs queries.

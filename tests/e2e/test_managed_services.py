@@ -22,7 +22,7 @@ from tests.e2e.installation import (
     until,
 )
 from tests.e2e.managed_services import open_managed_services
-from tests.e2e.rolling_upgrade import (
+from tests.e2e.replicas import (
     SHORT_HEARTBEATS,
     STARTUP_TIMEOUT_S,
     Callers,

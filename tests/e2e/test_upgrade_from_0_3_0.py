@@ -15,6 +15,7 @@ from pathlib import Path
 from uuid import UUID
 
 import pytest
+from runlane.maintenance.upgrade_check import PREVIOUS_REVISION, PREVIOUS_VERSION
 from temporalio.workflow import NondeterminismError
 
 from runlane.cli.errors import CommandError
@@ -22,7 +23,6 @@ from runlane.db.commands import nudge_runs
 from runlane.db.connection import Record, open_connection
 from runlane.local.embedded.urls import running_environment
 from runlane.maintenance.migrate import get_revision, head
-from runlane.maintenance.upgrade_check import PREVIOUS_REVISION, PREVIOUS_VERSION
 from tests.e2e.commands import find_processes
 from tests.e2e.installation_client import LIMIT_S
 from tests.e2e.versions import (

@@ -16,18 +16,17 @@ from runlane.clients.storage import Storage
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from tests.replay.description import describe
-from tests.replay.nondeterministic_workflows import PatchedRunWorkflow
+from tests.replay.nondeterministic_workflows import ExtraTimerRunWorkflow
 from tests.replay.record import IDENTITY, Recorder
 from tests.replay.scenarios import SCENARIOS, Scenario
 from tests.support.databases import Database
-from tests.support.histories import STORED, get_workflow_type, parse_history, replay
+from tests.support.histories import STORED, get_workflow_type, parse_history
 from workflows.shard import StepShard
 
 pytestmark = pytest.mark.integration
 
 HINT: Final = (
-    "No stored history has these commands. If the change is intended, guard it with `workflow.patched`, "
-    "rename the scenario in tests/replay/scenarios.py, keep its old history and run ./dev record-histories."
+    "No stored history has these commands. If the change is intended, delete the history and record it again."
 )
 
 
@@ -66,14 +65,13 @@ async def test_stored_histories_cover_current_workflow_paths(scenario: Scenario,
     assert uncovered_commands(await recorder.play(scenario)) == {}, HINT
 
 
-async def test_patched_change_without_a_history_of_its_own_is_caught(recorder: Recorder) -> None:
-    planted = [PatchedRunWorkflow, StepShard]
-    await replay(STORED["run_completed"], planted)
+async def test_change_without_a_history_of_its_own_is_caught(recorder: Recorder) -> None:
+    planted = [ExtraTimerRunWorkflow, StepShard]
 
     histories = await replace(recorder, workflows=planted).play(SCENARIOS[0])
 
     assert uncovered_commands(histories).keys() == {"run_completed"}
-    assert {"patch planted", "timer: planted"} <= set(uncovered_commands(histories)["run_completed"])
+    assert "timer: planted" in uncovered_commands(histories)["run_completed"]
 
 
 def test_description_ignores_event_order_and_count() -> None:

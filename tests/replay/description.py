@@ -50,15 +50,12 @@ def _command(event: HistoryEvent) -> str:
 
 
 def _marker(event: HistoryEvent) -> str:
-    """Describe a local activity by its type, or a patch by its id."""
+    """Describe a local activity by its type."""
     marker = event.marker_recorded_event_attributes
     if marker.marker_name == "core_local_activity":
         details = json.loads(marker.details["data"].payloads[0].data)
         is_step = details["activity_type"].startswith(names.STEP_ACTIVITY_PREFIX)
         return f"local activity {'of a step' if is_step else details['activity_type']}"
-    if marker.marker_name == "core_patch":
-        details = json.loads(marker.details["patch-data"].payloads[0].data)
-        return f"patch {details['id']}"
     return f"marker {marker.marker_name}"
 
 

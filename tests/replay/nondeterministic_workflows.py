@@ -11,7 +11,7 @@ with workflow.unsafe.imports_passed_through():
 
 @workflow.defn(name=names.RUN_WORKFLOW)
 class ExtraCommandRunWorkflow(RunWorkflow):
-    """An unpatched extra command, which must break replay."""
+    """An extra command, which must break replay."""
 
     @workflow.init
     def __init__(self, request: RunInput) -> None:
@@ -24,8 +24,8 @@ class ExtraCommandRunWorkflow(RunWorkflow):
 
 
 @workflow.defn(name=names.RUN_WORKFLOW)
-class PatchedRunWorkflow(RunWorkflow):
-    """A patched extra timer, which replays old histories but has no history of its own."""
+class ExtraTimerRunWorkflow(RunWorkflow):
+    """An extra timer, which no stored history has."""
 
     @workflow.init
     def __init__(self, request: RunInput) -> None:
@@ -33,14 +33,13 @@ class PatchedRunWorkflow(RunWorkflow):
 
     @workflow.run
     async def run(self, request: RunInput) -> RunOutcome:
-        if workflow.patched("planted"):
-            await workflow.sleep(0.01, summary="planted")
+        await workflow.sleep(0.01, summary="planted")
         return await super().run(request)
 
 
 @workflow.defn(name=names.STEP_SHARD_WORKFLOW)
 class ExtraCommandShard(StepShard):
-    """An unpatched extra command, which must break replay."""
+    """An extra command, which must break replay."""
 
     @workflow.init
     def __init__(self, request: ShardInput) -> None:

@@ -1,11 +1,9 @@
 """The recorder for scenarios that have no stored history: `python -m tests.replay.record`.
 
-A stored history is never replaced, because workflows of that version may still be running. When a scenario
-changes, give it a new name in `scenarios.py` and keep the earlier history.
+To record a history again, delete its file.
 """
 
 import asyncio
-import hashlib
 import json
 import tempfile
 from collections.abc import Sequence
@@ -29,8 +27,6 @@ from tests.support.servers.sources import stack_environment
 from workflows.registration import WORKFLOWS
 
 FOLDER: Final = Path(__file__).parent / "histories"
-MANIFEST: Final = FOLDER / "MANIFEST"
-"""An append-only list of the digest and name of each stored history."""
 IDENTITY: Final = "recorder"
 """A fixed Temporal identity, so that histories contain no host name or process id."""
 
@@ -52,8 +48,6 @@ class Recorder:
         """Run a scenario and store its histories."""
         for name, text in (await self.play(scenario)).items():
             (FOLDER / f"{name}.json").write_text(text)
-            with MANIFEST.open("a") as manifest:
-                manifest.write(f"{compute_digest(text)}  {name}.json\n")
             log.info("history_recorded", name=name, bytes=len(text))
 
     async def play(self, scenario: Scenario) -> dict[str, str]:
@@ -74,10 +68,6 @@ class Recorder:
         events = [_without_traces(event) for event in history["events"]]
         lines = ",\n".join(json.dumps(event, separators=(",", ":")) for event in events)
         return f'{{"events":[\n{lines}\n]}}\n'
-
-
-def compute_digest(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()
 
 
 def _without_traces(value: object) -> object:

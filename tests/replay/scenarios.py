@@ -226,7 +226,7 @@ async def _hosts_flow(harness: RunHarness) -> ScenarioResult:
         )
         gate.open()
         status = await harness.wait_for_result(run_id)
-    return _run_result(run_id, status, "run_hosts_flow_since_python_3_12")
+    return _run_result(run_id, status, "run_hosts_flow")
 
 
 async def _resumed(harness: RunHarness) -> ScenarioResult:
@@ -482,7 +482,7 @@ PATH_SCENARIOS: Final = (
     Scenario(_cancelled_in_temporal, ("run_cancelled_in_temporal",), "cancelled"),
     Scenario(_sharded, ("run_sharded_step", "step_shard"), "completed"),
     Scenario(_results_grouped, ("run_results_grouped",), "completed"),
-    Scenario(_hosts_flow, ("run_hosts_flow_since_python_3_12",), "completed"),
+    Scenario(_hosts_flow, ("run_hosts_flow",), "completed"),
     Scenario(_resumed, ("run_resumed_after_termination",), "completed"),
     Scenario(_reset, ("run_reset",), "completed"),
     Scenario(_merge_failed, ("run_merge_failed_then_retried",), "completed"),

@@ -5,6 +5,7 @@ test has changed its schema, privileges or planner statistics, or has stored a l
 """
 
 import asyncio
+import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ import asyncpg
 
 from runlane.db.connection import SESSION_SETTINGS, Pool, open_pool, register_codecs
 from runlane.db.errors import DRIVER_ERRORS
+from runlane.local.embedded.selection import read_records
 from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance import invariants
 from tests.support.waiting import WAIT_S, until
@@ -89,6 +91,14 @@ async def execute_as_admin(stack: Stack, *statements: str) -> None:
             await conn.execute(statement)
     finally:
         await conn.close()
+
+
+async def run_postgres_tool(stack: Stack, name: str, *arguments: str, stdin: bytes = b"") -> str:
+    """Run a client program of the embedded PostgreSQL, which must succeed, and return its output."""
+    program = read_records(stack.folder)["postgres"].path.with_name(name)
+    result = await asyncio.to_thread(subprocess.run, [program, *arguments], input=stdin, capture_output=True)
+    assert result.returncode == 0, result.stderr.decode()
+    return result.stdout.decode()
 
 
 async def tune_for_tests(stack: Stack) -> None:

@@ -1,8 +1,6 @@
-"""The migration that converts the rows of the versions before 0.3.0."""
+"""The migration that converts the runs of the versions before 0.3.0."""
 
 from runpy import run_path
-
-import pytest
 
 from runlane.db.connection import open_connection
 from tests.support.databases import Database
@@ -13,11 +11,8 @@ FORGET_MARKS = "UPDATE job_histories SET validation = NULL, release = NULL, earl
 
 
 async def convert_old_rows(database: Database) -> None:
-    """Run that migration again, on a database that already has all migrations."""
-    statements = ["SET runlane.migrating = on"]
+    """Convert the runs again, in a database that already has all migrations."""
     (path,) = ROOT.glob("migrations/versions/*_convert_rows_of_earlier_versions.py")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("migrations.sql.execute", statements.append)
-        run_path(str(path))["upgrade"]()
+    statements = map(run_path(str(path)).get, ("SUCCESSORS", "PRUNED_RUNS", "SUPPLIERS"))
     async with open_connection(database.owner, "test") as conn:
-        await conn.execute(";".join(statements))
+        await conn.execute(";".join(["SET runlane.migrating = on", *statements]))

@@ -49,7 +49,7 @@ async def _relay(
             while (startup := await _read_body(client_reader)) == _SSL_REQUEST:
                 client_writer.write(b"N")
             server_writer.write(_add_length(startup))
-            name = re.search(rb"application_name\0([^\0]*)", startup)
+            name = re.search(rb"application_name\0([^\0 ]*)", startup)
             await _relay_requests(client_reader, server_writer, name[1].decode() if name else "", counts)
     finally:
         responses.cancel()

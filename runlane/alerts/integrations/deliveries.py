@@ -506,6 +506,12 @@ async def release_sender(conn: Connection, integration_id: UUID) -> None:
     await schedule_senders(conn, [integration_id])
 
 
+async def restart_senders(conn: Connection) -> None:
+    """Like `release_sender`, for every integration whose Temporal workflow may have been running."""
+    forget = update(integrations).where(integrations.c.wakeup_at.is_not(None)).values(wakeup_at=None)
+    await schedule_senders(conn, await query.fetch_values(conn, forget.returning(integrations.c.id)))
+
+
 async def find_idle(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
     """Filter `integration_ids` to the integrations that are active but have no delivery to send now."""
     return await query.fetch_values(conn, _FIND_IDLE, ids=list(integration_ids))

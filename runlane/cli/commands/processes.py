@@ -1,4 +1,4 @@
-"""The commands that run Runlane's server processes, and the command that migrates the database."""
+"""The commands that run Runlane's server processes."""
 
 import asyncio
 import os
@@ -7,17 +7,15 @@ import socket
 import threading
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import asdict
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from runlane.cli.client import read_profile, state_dir
+from runlane.cli.client import state_dir
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import Allow, AppDir, AppPython, Apps, EnvFile, JsonFlag, Reload, export_app_options
-from runlane.cli.output import note, print_json, print_result
+from runlane.cli.options import AppDir, AppPython, Apps, EnvFile, Reload, export_app_options
+from runlane.cli.output import note
 
 if TYPE_CHECKING:
     from runlane.scanning.worker.config import ContainerSettings
@@ -60,7 +58,7 @@ def api(
     from api.server import serve
     from runlane.cli.startup import check_servers
 
-    settings = _load(REQUIRED_SETTINGS["api"])
+    settings = load_settings(REQUIRED_SETTINGS["api"])
     optional = [name for name in ("temporal_address", "s3_endpoint") if getattr(settings, name)]
     asyncio.run(check_servers(settings, [*REQUIRED_SETTINGS["api"], *optional]))
     if not settings.temporal_address:
@@ -118,7 +116,7 @@ def queue(
     from runlane.processes.queue_worker import run_queue_worker
 
     export_app_options(apps, app_dir, env_file)
-    if _default_to_local_installation():
+    if default_to_local_installation():
         _default_to_local_credential()
     interrupt = asyncio.Event()
     process = partial(
@@ -160,24 +158,6 @@ def scan(
     _run("scan", partial(_run_scan, max_replicas=max_replicas))
 
 
-def migrate(
-    check: Annotated[
-        bool, typer.Option("--check", help="Only check; exit with code 10 if migrations are pending.")
-    ] = False,
-    as_json: JsonFlag = False,
-) -> None:
-    """Apply pending database migrations."""
-    from runlane.maintenance.migrate import head
-
-    _default_to_local_installation()
-    settings = _load()
-    if check:
-        asyncio.run(_check_schema(settings))
-    else:
-        asyncio.run(migrate_database(settings))
-    print_result({"required_revision": head()}, "No migrations are pending.", as_json=as_json)
-
-
 def forget_host(host: Annotated[str, typer.Argument(help="The name that `runlane doctor` shows.")]) -> None:
     """Clear the notice about a host that was lost and will not return."""
     from runlane.cli.commands import keys
@@ -185,83 +165,6 @@ def forget_host(host: Annotated[str, typer.Argument(help="The name that `runlane
 
     asyncio.run(keys.in_transaction(keys.load_settings(), partial(heartbeats.forget_host, host=host)))
     note(f"The host {host} is no longer reported.")
-
-
-def init(
-    allow: Allow = None,
-    no_keys: Annotated[bool, typer.Option("--no-keys", help="Create no keys and print no profile.")] = False,
-) -> None:
-    """Migrate, create the default workspace and its keys, and print a CLI profile as JSON.
-
-    The keys of the profile in RUNLANE_PROFILE are kept if they are valid, so this can be repeated.
-    """
-    from runlane.cli.seed import create_default_workspace, seed_workspace
-
-    _default_to_local_installation()
-    settings, networks = _load(() if no_keys else ("api_url", "key_pepper")), tuple(allow or ())
-    path = os.environ.get("RUNLANE_PROFILE")
-    known = read_profile(Path(path)) if path else None
-    asyncio.run(migrate_database(settings))
-    if no_keys:
-        asyncio.run(create_default_workspace(settings, networks))
-    else:
-        print_json(asdict(asyncio.run(seed_workspace(settings, known, networks)).profile))
-
-
-async def _check_schema(settings: Settings) -> None:
-    from runlane.cli.startup import require_database
-    from runlane.core.errors import Unavailable
-    from runlane.db.connection import open_pool
-    from runlane.maintenance.migrate import require_current
-
-    await require_database(settings, "database_system_url")
-    pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
-    try:
-        async with pool.acquire() as conn:
-            await require_current(conn)
-    except Unavailable as error:
-        raise CommandError(error.detail, ExitCode.CHECK_FAILED) from error
-    finally:
-        await pool.close()
-
-
-async def migrate_database(
-    settings: Settings,
-    apply_migrations: Callable[[str], Awaitable[None]] | None = None,
-    *,
-    enable_noop: bool = False,
-) -> None:
-    """Migrate the database, and create the workers' roles, the scan tools and the S3 buckets. Idempotent.
-
-    Migrations run in this process by default. To run them another way, pass `apply_migrations`. It is called
-    with the schema owner's database URL if the schema is outdated.
-    """
-    from runlane.cli.commands.credentials import sync_roles
-    from runlane.cli.startup import require_database
-    from runlane.clients.storage import Storage
-    from runlane.core import names
-    from runlane.db.connection import open_pool
-    from runlane.maintenance.built_in_tools import seed_tools
-    from runlane.maintenance.migrate import check_upgrade, is_at_head, refresh_member_views, upgrade
-
-    await require_database(settings, "database_url")
-    await require_database(settings, "database_system_url")
-    if await is_at_head(settings.database_url):
-        await refresh_member_views(settings.database_url)
-    elif apply_migrations:
-        await check_upgrade(settings.database_url)  # Another process would report it only in its log.
-        await apply_migrations(settings.database_url)
-    else:
-        await upgrade(settings.database_url)
-    await sync_roles(settings)
-    pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
-    try:
-        await seed_tools(pool, enable_noop=enable_noop)
-    finally:
-        await pool.close()
-    if settings.s3_endpoint:
-        for bucket in names.BUCKETS:
-            await Storage(settings.storage, bucket).ensure_bucket()
 
 
 async def _run_core(settings: Settings, stop: asyncio.Event) -> None:
@@ -359,7 +262,7 @@ async def _open_engine(containers: ContainerSettings) -> ContainerEngine | None:
         return None
 
 
-def _default_to_local_installation() -> bool:
+def default_to_local_installation() -> bool:
     """Use a running local installation's settings if no database is configured, and return whether it did."""
     from runlane.local.embedded.urls import adopt_running_stack
     from runlane.settings import Settings
@@ -382,7 +285,7 @@ def _default_to_local_credential() -> None:
         os.environ["RUNLANE_DATABASE_WORKER_URL"] = url
 
 
-def _load(required: Collection[str] = ()) -> Settings:
+def load_settings(required: Collection[str] = ()) -> Settings:
     from runlane.cli.startup import check_values
     from runlane.core.redaction.scrub import use_redaction
     from runlane.settings import Settings, describe_unknown_variables
@@ -405,7 +308,7 @@ def _run(name: str, process: Process, interrupt: asyncio.Event | None = None) ->
     from runlane.cli.startup import check_values
     from runlane.core.errors import RunlaneError
 
-    settings = _load()
+    settings = load_settings()
     parts = SHARED_SERVICES if name == "services" else (name,)
     required = tuple(dict.fromkeys(each for part in parts for each in REQUIRED_SETTINGS.get(part, ())))
     if (
@@ -486,6 +389,6 @@ async def _wait_for_schema(settings: Settings, stop: asyncio.Event) -> bool:
     """
     if not settings.process_database_url:
         return True
-    from runlane.maintenance.migrate import wait_for_schema
+    from runlane.maintenance.version_check import wait_for_schema
 
     return await wait_for_schema(settings.process_database_url, stop)

@@ -20,11 +20,9 @@ from runlane.db.tables.definitions import (
     connectors,
     definition_versions,
     release_workers,
-    releases,
     tools,
     worker_releases,
     workflow_definitions,
-    workflow_registrations,
     workspace_releases,
 )
 from runlane.db.tables.execution import (
@@ -43,6 +41,7 @@ from runlane.db.tables.fleet import (
     outages,
     parked_units,
     process_heartbeats,
+    upgrades,
     worker_losses,
     worker_polls,
     workers,

@@ -61,7 +61,6 @@ workflow_definitions = table(
     required("name", sa.Text),
     required("version", sa.Integer, default="1"),
     required("body", JSONB),
-    nullable("registration", JSONB),  # Always NULL. It stays because 0.3.0 reads it.
     nullable("declaration", JSONB),  # The application, modules and spec that saved it. NULL if a person did.
     nullable("release", sa.Text),  # The current release, or the one that removed the workflow.
     created_at(),
@@ -115,14 +114,12 @@ workspace_releases = table(
 release_workers = table(
     "release_workers",
     required("worker", sa.Text),
-    nullable("release", sa.Text, sa.ForeignKey("releases.name", ondelete="CASCADE")),  # Only from 0.3.0.
-    required("digests", ARRAY(sa.Text), default="'{}'"),  # Likewise.
     required("live_until", Timestamp),
     nullable("reload_notice", sa.Text),  # Why a worker with --reload does not run the saved code.
     required("role", sa.Text, default="SESSION_USER"),  # The database role with which it connects.
     nullable("workspace_ids", ARRAY(sa.Uuid)),  # Those that it serves. NULL for all.
     # What it has loaded, as JSON. jsonb would sort the keys and turn 1e300 into an integer.
-    nullable("code", sa.Text),
+    required("code", sa.Text),
     required("is_forced", sa.Boolean, default="false"),  # Even an earlier release is to become current.
     nullable("answered_at", Timestamp),  # When the server accepted or refused the code.
     nullable("refusal", sa.Text),
@@ -139,32 +136,4 @@ worker_releases = table(
     sa.PrimaryKeyConstraint("worker", "workspace_id"),
     release_fk(),
     index("worker_releases_by_release", "workspace_id, release"),
-)
-
-# A release that a worker of 0.3.0 has deployed. A trigger copies it to `workspace_releases`.
-releases = table(
-    "releases",
-    required("name", sa.Text),
-    required("application", sa.Text),
-    required("revision", sa.Text),
-    required("modules", ARRAY(sa.Text)),
-    required("workflows", JSONB),
-    nullable("previous", sa.Text),
-    created_at(),
-    nullable("current_since", Timestamp),
-    sa.PrimaryKeyConstraint("name"),
-    index("releases_current", "application", where="current_since IS NOT NULL", unique=True),
-)
-
-# A workflow that a queue worker of 0.2.0 had loaded. The upgrade empties it. It stays because 0.3.0 reads it.
-workflow_registrations = table(
-    "workflow_registrations",
-    required("name", sa.Text),
-    required("worker", sa.Text),
-    required("application", sa.Text),
-    required("modules", ARRAY(sa.Text)),  # The modules that the worker was told to load.
-    required("spec", JSONB),
-    required("registered_at", Timestamp),  # When any worker first declared this spec.
-    required("live_until", Timestamp),
-    sa.PrimaryKeyConstraint("name", "worker"),
 )

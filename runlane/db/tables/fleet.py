@@ -127,3 +127,12 @@ parked_units = table(
     required("expires_at", Timestamp),  # A unit that has not failed again by then no longer exists.
     sa.PrimaryKeyConstraint("loop", "unit"),
 )
+
+# An upgrade of the installation. See `runlane.processes.workflow_replacement`.
+upgrades = table(
+    "upgrades",
+    uuid_pk(),
+    required("version", sa.Text),
+    required("migrated_at", Timestamp, default=NOW),
+    nullable("workflows_replaced_at", Timestamp),
+)

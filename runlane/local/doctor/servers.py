@@ -5,7 +5,6 @@ from typing import Final
 from api.health.model import CHECK_TIMEOUT_S, CheckLevel, CheckResult, HealthCheck, Unhealthy, evaluate
 from runlane.bridge.bus import stream
 from runlane.db.connection import open_connection
-from runlane.maintenance import migrate
 from runlane.maintenance.db_health import OpenTransaction, can_see_all_transactions, oldest_transaction
 from runlane.settings import Settings
 from runlane.work.workers import list_unlimited_workers
@@ -33,15 +32,10 @@ async def check_owner(settings: Settings) -> list[CheckResult]:
 
 
 async def check_postgres(settings: Settings) -> list[CheckResult]:
-    """Check for long-running transactions, and for the schema of another version."""
+    """Check for long-running transactions."""
     async with open_connection(settings.database_system_url, "runlane-doctor", CHECK_TIMEOUT_S) as conn:
         oldest, all_visible = await oldest_transaction(conn), await can_see_all_transactions(conn)
-        revision = await migrate.get_revision(conn)
-    checks = [evaluate_transactions(oldest, has_hidden_sessions=not all_visible)]
-    if revision != (head := migrate.head()):
-        detail = f"Revision {revision} is from another version, as after a rollback. This one has {head}."
-        checks.append(CheckResult("schema", CheckLevel.WARN, detail))
-    return checks
+    return [evaluate_transactions(oldest, has_hidden_sessions=not all_visible)]
 
 
 async def check_worker_roles(settings: Settings) -> list[CheckResult]:

@@ -15,6 +15,7 @@ SELECT '' IN (:'owner_password', :'api_password', :'system_password') AS lacks_p
   :'backup_password' <> '' AS has_backup_password,
   NOT (rolsuper OR rolcreaterole AND rolcreatedb AND rolbypassrls) AS lacks_privilege,
   NOT (pg_has_role('pg_read_all_stats', 'MEMBER WITH ADMIN OPTION')) AS cannot_grant_stats,
+  NOT (pg_has_role('pg_signal_backend', 'MEMBER WITH ADMIN OPTION')) AS cannot_grant_signals,
   NOT rolsuper AS is_limited
 FROM pg_roles WHERE rolname = current_user \gset
 \if :lacks_password
@@ -68,6 +69,12 @@ GRANT CONNECT ON DATABASE runlane TO runlane_api, runlane_system, runlane_backup
 \warn 'This role cannot grant pg_read_all_stats. `runlane doctor` will not see long transactions of other roles.'
 \else
 GRANT pg_read_all_stats TO runlane_system;
+\endif
+
+\if :cannot_grant_signals
+\warn 'This role cannot grant pg_signal_backend. An upgrade will name a transaction that blocks it, but cannot end it.'
+\else
+GRANT pg_signal_backend TO runlane;
 \endif
 
 \connect runlane

@@ -52,7 +52,7 @@ async def _take_over(folder: Path) -> None:
     while True:
         try:
             with hold_lock(folder):
-                await _stop_all(folder)
+                await stop_all(folder)
                 break
         except StackBusy:
             holder = lock_holder(folder)
@@ -67,7 +67,8 @@ async def _take_over(folder: Path) -> None:
                 await asyncio.sleep(POLL_S)
 
 
-async def _stop_all(folder: Path) -> None:
+async def stop_all(folder: Path) -> None:
+    """Stop the processes that a dead supervisor has left. The caller must hold the folder's lock."""
     state = StackState.load(folder)
     for name in reversed(state.processes):
         await stop_leftover(state, name)

@@ -5,6 +5,8 @@
 lock          flock held by the supervisor; contains its PID and start time
 state.json    ports, secrets and process records (mode 0600)
 servers.json  the executables that wrote the data (see `selection`)
+version       the version of Runlane that has used the folder last (see `upgrade_backup`)
+backups/      the folder as it was before each upgrade
 logs/         one file per process
 <service>/    data of one server
 ```

@@ -42,20 +42,6 @@ SELECT EXISTS (
   WHERE m.workspace_id = $1 AND r.application = $2 AND w.live_until > statement_timestamp())
 """
 
-# A worker of 0.3.0 saves the workflows of what the table `releases` calls current, on each heartbeat. Once
-# that release is replaced, an empty one takes its place there.
-_SUPERSEDE_LEGACY: Final = """
-WITH replaced AS (
-  UPDATE releases SET current_since = NULL
-  WHERE application = $2 AND current_since IS NOT NULL AND name <> $3
-    AND name IN (SELECT name FROM workspace_releases WHERE workspace_id = $1)
-  RETURNING application
-)
-INSERT INTO releases (name, application, revision, modules, workflows, current_since)
-SELECT application || '@', application, '', '{}', '{}', clock_timestamp() FROM replaced
-ON CONFLICT (name) DO UPDATE SET current_since = excluded.current_since
-"""
-
 # A workflow that comes back keeps its ID, and with it its waiting events, its versions and its runs.
 _REVIVE: Final = """
 UPDATE workflow_definitions SET deleted_at = NULL WHERE id = (
@@ -85,8 +71,6 @@ async def make_current(
             await _mark(conn, definition_id, release, declaration)  # Keeps its waiting events.
     for name in sorted(release.workflows):
         await _save(conn, release, name, author, is_deploy=True)
-    if saved or release.workflows:
-        await conn.execute(_SUPERSEDE_LEGACY, workspace_id, release.application, release.name)
     if release.current_since:
         return
     own = update(workspace_releases).filter_by(workspace_id=workspace_id, application=release.application)
@@ -207,7 +191,7 @@ async def _save(
             )
         else:
             await conn.execute(_REVIVE, workspace_id, name, release.application)
-        has_changed = not rows or rows[0]["declaration"].get("digest") != declaration["digest"]
+        has_changed = not rows or rows[0]["declaration"]["digest"] != declaration["digest"]
         if has_changed:
             definition = await definitions.read_definition(conn, workspace_id, spec.definition)
             saved = await definitions.save_definition(

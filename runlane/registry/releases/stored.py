@@ -8,8 +8,7 @@ from sqlalchemy import select
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.tables import workflow_definitions, workspace_releases
-from runlane.registry.releases.model import Declaration, Release, declare
-from runlane_sdk._transport.protocol import WorkflowSpec
+from runlane.registry.releases.model import Declaration, Release
 
 _saved: Final = workflow_definitions.c
 DECLARED: Final = select(_saved.id, _saved.name, _saved.declaration).filter_by(deleted_at=None)
@@ -36,7 +35,4 @@ async def load_saved_workflows(
     conn: Connection, workspace_id: UUID, application: str
 ) -> dict[str, Declaration]:
     """Return an application's workflows that runs can start from now, by name."""
-    return {  # A declaration from before 0.3.0 lacks the digest, which SQL cannot compute.
-        name: declare(application, each["modules"], WorkflowSpec(**each["spec"])) | each
-        for _, name, each in await list_saved(conn, workspace_id, application)
-    }
+    return {name: each for _, name, each in await list_saved(conn, workspace_id, application)}

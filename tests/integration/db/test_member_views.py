@@ -8,7 +8,7 @@ import asyncpg
 import pytest
 from alembic import command
 
-from runlane.cli.commands.processes import migrate_database
+from runlane.cli.commands.migration import migrate_database
 from runlane.db.connection import Pool, open_connection
 from runlane.db.project_limits import limit_to_projects
 from runlane.maintenance import migrate
@@ -69,15 +69,11 @@ async def test_new_columns_are_hidden_until_they_are_listed(
     await pool.execute("UPDATE vulnerabilities SET impact = 'outage', cost = 7")
     assert await read_as_member(database, pool, "name, impact, cost, twice") == ("Exposed", None, 0, None)
 
-    listed = migrate.read_member_views().replace("last_reminder}", "last_reminder, impact, cost}")
-    monkeypatch.setattr(migrate, "read_member_views", lambda: listed)
+    listed = migrate.read_script("member_views.sql").replace("last_reminder}", "last_reminder, impact, cost}")
+    monkeypatch.setattr(migrate, "read_script", lambda _: listed)
     settings = Settings.model_validate(
         {"database_url": database.owner, "database_system_url": database.system}
     )
-    await migrate_database(settings)  # As after a rollback, the schema is newer than the code.
-    assert await read_as_member(database, pool, "impact") == (None,)
-
-    monkeypatch.setattr(migrate, "head", lambda: "next")
     await migrate_database(settings)
     assert await read_as_member(database, pool, "impact, cost, twice") == ("outage", 7, None)
 
@@ -131,7 +127,7 @@ async def test_member_waits_for_a_migration_and_then_reads_the_new_view(
     async with open_connection(database.owner) as owner, owner.transaction():
         await owner.execute("DROP VIEW runlane_member.vulnerabilities CASCADE")
         await owner.execute("ALTER TABLE vulnerabilities ADD impact text")
-        await owner.execute(migrate.read_member_views())
+        await owner.execute(migrate.read_script("member_views.sql"))
         reading = asyncio.create_task(read_as_member(database, pool, "name, impact"))
         await until(lambda: owner.fetchval(_IS_BLOCKING))
 
@@ -147,5 +143,6 @@ async def test_hidden_column_that_could_only_be_null_fails_its_migration(
     with pytest.raises(asyncpg.RaiseError, match=r"(?s)vulnerabilities\.size is NOT NULL.*member_views\.sql"):
         await upgrade(database, tmp_path, f"execute('ALTER TABLE vulnerabilities ADD {column}')")
 
-    assert await pool.fetchval("SELECT version_num FROM alembic_version") == migrate.head()
+    async with open_connection(database.owner) as owner:
+        assert await owner.fetchval("SELECT version_num FROM schema_revision") == migrate.head()
     assert await read_as_member(database, pool, "name") == ("Exposed",)

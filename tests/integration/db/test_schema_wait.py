@@ -12,20 +12,11 @@ import asyncpg
 import httpx2
 import pytest
 import pytest_asyncio
-from alembic.script import ScriptDirectory
 
-from runlane.core.errors import Unavailable
-from runlane.db.connection import Pool
+from runlane.db.version import own_version
 from runlane.local.embedded.supervisor import Stack
-from runlane.maintenance.migrate import (
-    SCHEMA_BEHIND_CODE,
-    _config,
-    head,
-    require_current,
-    revisions,
-    upgrade,
-    wait_for_schema,
-)
+from runlane.maintenance.migrate import upgrade
+from runlane.maintenance.version_check import SCHEMA_BEHIND_CODE, wait_for_schema
 from runlane.settings import Settings
 from tests.support.databases import Database
 from tests.support.ports import free_port
@@ -138,21 +129,6 @@ async def test_process_that_waits_for_its_schema_can_be_stopped(old_database: Da
     assert await waiting is False
 
 
-async def test_previous_release_is_behind(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
-    chain = ("next", *revisions())
-    monkeypatch.setattr("runlane.maintenance.migrate.revisions", lambda: chain)
-
-    async with pool.acquire() as conn:
-        with pytest.raises(Unavailable, match=f"is {chain[1]}, but next is required"):
-            await require_current(conn)
-
-
-async def test_newer_schema_is_accepted(database: Database) -> None:
-    await _administer(database.owner, "UPDATE alembic_version SET version_num = '9999_of_a_later_version'")
-
-    assert await wait_for_schema(database.system, asyncio.Event())
-
-
 async def test_migrate_check_reports_by_exit_code(settings: Settings, old_database: Database) -> None:
     before = await run_migrate_check(old_database)
     await upgrade(old_database.owner)
@@ -162,12 +138,6 @@ async def test_migrate_check_reports_by_exit_code(settings: Settings, old_databa
     assert after == 0
 
 
-def test_parsed_revisions_match_alembic() -> None:
-    scripts = ScriptDirectory.from_config(_config("")).walk_revisions()
-
-    assert [script.revision for script in scripts] == list(revisions())
-
-
 async def run_migrate_check(database: Database) -> int | None:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "runlane.cli", "admin", "migrate", "--check"),
@@ -175,5 +145,5 @@ async def run_migrate_check(database: Database) -> int | None:
         stderr=asyncio.subprocess.PIPE,
     )
     _, stderr = await process.communicate()
-    assert (head() in stderr.decode()) or process.returncode == 0, stderr.decode()
+    assert (own_version() in stderr.decode()) or process.returncode == 0, stderr.decode()
     return process.returncode

@@ -131,7 +131,7 @@ async def test_credential_has_only_the_listed_privileges(step: Step, pool: Pool)
         for privilege in ("DELETE", "TRUNCATE", "TRIGGER", "MAINTAIN"):
             question = "SELECT has_table_privilege('runlane_worker_staging', $1::oid, $2)"
             granted |= {(name, privilege): set()} if await pool.fetchval(question, oid, privilege) else {}
-        assert await step.is_refused(f"SELECT FROM {name} LIMIT 1") == ((name, "SELECT") not in granted), name
+        assert await step.is_refused(f"SELECT FROM {name} LIMIT 0") == ((name, "SELECT") not in granted), name
         assert has_row_security or name not in ALLOWED or name == "alembic_version", name
 
     assert granted.keys() == {(name, each) for name, listed in ALLOWED.items() for each in listed.split()}

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 async def cpu_seconds(pipeline: Pipeline) -> float:
     """Return the CPU time of this process, its finished children and its database sessions."""
-    sessions = await pipeline.pool.fetch("SELECT pid FROM pg_stat_activity WHERE application_name = 'test'")
+    sessions = await pipeline.pool.fetch("SELECT pid FROM pg_stat_activity WHERE application_name ^@ 'test '")
     processes = [psutil.Process(), *(psutil.Process(row["pid"]) for row in sessions)]
     return math.fsum(seconds for process in processes for seconds in process.cpu_times()[:4])
 

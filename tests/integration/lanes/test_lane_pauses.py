@@ -191,7 +191,7 @@ async def _wait_for_polls(pool: Pool) -> None:
 
 
 async def _has_polled(pool: Pool, since: object) -> bool:
-    query = "SELECT max(query_start) > $1 FROM pg_stat_activity WHERE application_name = 'runlane-audit'"
+    query = "SELECT max(query_start) > $1 FROM pg_stat_activity WHERE application_name ^@ 'runlane-audit '"
     return bool(await pool.fetchval(query, since))
 
 

@@ -48,7 +48,7 @@ async def produce_all(pool: Pool, workspace_id: UUID) -> None:
 async def cut_connections(pool: Pool) -> None:
     await pool.execute(
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
-        " WHERE datname = current_database() AND application_name IN ('runlane-relay', 'runlane-audit')"
+        " WHERE datname = current_database() AND application_name ~ '^runlane-(relay|audit) '"
     )
 
 

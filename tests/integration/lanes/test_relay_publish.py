@@ -199,7 +199,7 @@ async def test_relay_recovers_from_a_lost_connection(
             await published(pool, redis, 120 * round_number)
             await pool.execute(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
-                " WHERE application_name = 'runlane-relay' AND datname = current_database()"
+                " WHERE application_name ^@ 'runlane-relay ' AND datname = current_database()"
             )
 
     assert await sequences(redis) == list(range(1, 361))

@@ -37,13 +37,13 @@ async def test_process_audits_events_and_closes_its_connections_on_stop(
     assert await audited(pool) == [1, 2, 3]
     # A session is listed until its server process has exited.
     are_closed = """SELECT count(*) = 0 FROM pg_stat_activity WHERE datname = current_database()
-                    AND application_name IN ('runlane-relay', 'runlane-audit', 'runlane-tasks')"""
+                    AND application_name ~ '^runlane-(relay|audit|tasks) '"""
     await until(lambda: pool.fetchval(are_closed))
 
 
 async def test_pooled_tasks_recover_from_lost_connections(pool: Pool, settings: Settings) -> None:
     sessions = "FROM pg_stat_activity WHERE datname = current_database()"
-    sessions += " AND application_name = 'runlane-tasks'"
+    sessions += " AND application_name ^@ 'runlane-tasks '"
     listener = f"SELECT 1 {sessions} AND query LIKE 'LISTEN%' AND pid <> ALL($1::int[])"
 
     async with running(partial(run_lanes, settings)):

@@ -11,7 +11,7 @@ import asyncpg
 import pytest
 from temporalio.client import Client, WorkflowExecutionStatus
 
-from runlane.cli.commands.processes import migrate_database
+from runlane.cli.commands.migration import migrate_database
 from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.db.connection import open_connection, open_pool, workspace_transaction

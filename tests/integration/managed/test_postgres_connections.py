@@ -10,6 +10,7 @@ import pytest
 
 from api.health.model import CheckLevel
 from runlane.db.connection import SESSION_SETTINGS, Pool, open_connection, open_pool
+from runlane.db.version import own_version
 from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance.migrate import upgrade
 from runlane.settings import Settings
@@ -50,7 +51,7 @@ async def test_pools_and_migrations_accept_libpq_urls(database: Database) -> Non
 
     async with await open_pool(system, size=1, name="mine") as pool:
         assert await pool.fetchval("SHOW work_mem") == "7MB"
-        assert await pool.fetchval("SHOW application_name") == "mine"
+        assert await pool.fetchval("SHOW application_name") == f"mine {own_version()}"
 
 
 async def test_direct_connections_get_session_settings_and_cache_statements(database: Database) -> None:
@@ -108,7 +109,7 @@ async def test_api_keeps_workspaces_apart_behind_a_transaction_pooler(
         listening = "SELECT application_name FROM pg_stat_activity WHERE datname = current_database() "
         listening += "AND query LIKE 'LISTEN %'"
         await until(lambda: pool.fetchval(listening))
-        assert await pool.fetchval(listening) == "runlane-api-listener"
+        assert await pool.fetchval(listening) == f"runlane-api-listener {own_version()}"
 
 
 async def test_doctor_asks_for_a_direct_url_behind_a_pooler(pooler: PgBouncer, settings: Settings) -> None:

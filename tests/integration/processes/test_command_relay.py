@@ -22,7 +22,7 @@ from tests.support.waiting import WAIT_S, until
 pytestmark = pytest.mark.integration
 
 LISTENING = (
-    "SELECT pid FROM pg_stat_activity WHERE application_name = 'runlane-commands' AND query LIKE 'LISTEN%'"
+    "SELECT pid FROM pg_stat_activity WHERE application_name ^@ 'runlane-commands ' AND query LIKE 'LISTEN%'"
     " AND datname = current_database()"
 )
 

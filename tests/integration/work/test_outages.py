@@ -29,7 +29,7 @@ from tests.support.work.work_runner_harness import RunnerHarness
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 TERMINATE_CONNECTIONS = """SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity
-         WHERE datname = current_database() AND application_name = 'apart'"""
+         WHERE datname = current_database() AND application_name ^@ 'apart '"""
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ WORKER_MODULES = (
     "runlane.cli.startup",
     "runlane.local.embedded.state",
     "runlane.maintenance.heartbeats",
-    "runlane.maintenance.migrate",
+    "runlane.maintenance.version_check",
     "runlane.processes.queue_worker",
     "runlane.telemetry.logs",
     "runlane.telemetry.otlp",

@@ -69,10 +69,10 @@ KEPT_BECAUSE = {
         knowledge_articles""",
     "The specification keeps runs, because findings refer to them.": "job_histories",
     "A thin run is still found by its key. Thinning removes its input from this text.": "run_search_texts",
-    "A worker of a forgotten release would deploy it again.": "releases workspace_releases release_tasks",
+    "A worker of a forgotten release would deploy it again.": "workspace_releases release_tasks",
     "A stopping process deletes its row, and an operator that of a lost one.": "process_heartbeats",
     "A trigger deletes them when their step ends.": "step_hosts",
-    "A migration has emptied it, and nothing writes to it.": "workflow_registrations",
+    "They have one row for each upgrade.": "upgrades",
     "They name the archived objects.": "audit_archives",
 }
 

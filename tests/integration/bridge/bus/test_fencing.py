@@ -150,7 +150,7 @@ async def test_instance_that_loses_its_lock_commits_nothing(
         await evicted.is_paused.wait()
         await pool.execute(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
-            " WHERE datname = current_database() AND application_name = 'runlane-audit'"
+            " WHERE datname = current_database() AND application_name ^@ 'runlane-audit '"
         )
         async with running(lane(settings)):
             await wait_for_checkpoint(pool, 150)

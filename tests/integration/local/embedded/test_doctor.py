@@ -15,6 +15,7 @@ from api.health.model import CheckLevel, CheckResult, list_failures
 from runlane.cli.doctor import run_doctor
 from runlane.core.errors import Unavailable
 from runlane.db.connection import open_connection
+from runlane.db.version import own_version
 from runlane.local.doctor.checks import run_checks
 from runlane.local.doctor.temporal import check_temporal
 from runlane.local.embedded.processes import ProcessSpec
@@ -87,7 +88,7 @@ async def test_extra_checks_come_last(configure: Configure) -> None:
 async def test_schema_and_disk_are_checked_without_the_owners_url(configure: Configure) -> None:
     check = await run_check(configure(RUNLANE_DATABASE_URL=""), "postgres")
 
-    assert check.detail == f"accepts new data, schema at {migrate.head()}"
+    assert check.detail == f"accepts new data, schema of {own_version()}"
 
 
 async def test_failed_feed_is_reported_with_its_reason(stack: Stack, configure: Configure) -> None:

@@ -9,7 +9,6 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from asyncpg import RaiseError
 from httpx2 import Response
 
 from api.health.workspace_problems import find_workspace_problems
@@ -24,8 +23,6 @@ from runlane_sdk.kinds import OpenPayload, WorkKind
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.cli import Terminal
 from tests.support.console.client import links_of, signed_in, text_of
-from tests.support.databases import Database
-from tests.support.old_rows import convert_old_rows
 from tests.support.registry.fake_workers import FakeWorker
 from tests.support.registry.triggers import end_runs
 
@@ -338,15 +335,12 @@ async def test_console_and_commands_show_releases_and_roll_back(
     assert await apply(api) == ["new"]
 
 
-async def test_first_release_adopts_what_version_0_2_saved(
-    api: ApiHarness, caller: Caller, database: Database
-) -> None:
+async def test_first_release_adopts_workflows_that_have_no_release(api: ApiHarness, caller: Caller) -> None:
     options = {"cron": "0 6 * * *", "on": "emitted:due"}
     await apply(api, load("old", **options).renew, worker("old", mail=build("mail", "send")).renew)
-    register = "UPDATE workflow_definitions SET registration = declaration - 'digest'"
     await api.pool.execute("DELETE FROM workspace_releases")
-    await api.pool.execute(f"{register}, declaration = NULL, release = NULL")
-    await convert_old_rows(database)
+    migrated = """declaration = declaration || '{"digest": "unknown"}', release = NULL"""
+    await api.pool.execute(f"UPDATE workflow_definitions SET {migrated}")  # noqa: S608
     (schedule,) = await list_schedules(caller)
     await caller.http.post(f"/v1/schedules/{schedule['id']}/pause")
     await emit(caller)
@@ -356,9 +350,6 @@ async def test_first_release_adopts_what_version_0_2_saved(
     await start_event_runs(api)
     assert await api.pool.fetchval("SELECT array_agg(release) FROM job_histories") == ["shop@new"]
     assert [each["id"] for each in await list_schedules(caller) if each["paused_at"]] == [schedule["id"]]
-    assert await api.pool.fetchval("SELECT count(registration) FROM workflow_definitions") == 0
-    with pytest.raises(RaiseError, match="Upgrade or stop that worker"):
-        await api.pool.execute(register)
 
 
 async def test_renamed_application_keeps_its_workflows(api: ApiHarness, caller: Caller) -> None:

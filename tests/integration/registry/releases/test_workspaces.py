@@ -287,32 +287,3 @@ async def test_own_worker_leaves_an_overridden_task_only_in_the_applications_wor
         assert await api.pool.fetchval(statuses) == ["runnable", "done"]
         await staging.shop.serve("1", database_worker_url=staging.url)
         await until(lambda: staging.shop.effects == [["1", "sweep"]])
-
-
-LEGACY_RELEASE = """
-INSERT INTO releases (name, application, revision, modules, workflows, current_since)
-SELECT 'shop@old', 'shop', 'old', modules, workflows, now() FROM workspace_releases WHERE workflows <> '{}'
-"""
-
-
-async def test_release_of_a_worker_of_0_3_0_is_adopted_and_then_superseded(pool: Pool) -> None:
-    first, second = [await insert_workspace(pool, name) for name in ("first", "second")]
-    await deploy(pool, load("1"))
-    current = (
-        "SELECT array_agg(name ORDER BY workspace_id) FROM workspace_releases WHERE current_since IS NOT NULL"
-    )
-    legacy = "SELECT name, workflows FROM releases WHERE current_since IS NOT NULL"
-
-    await pool.execute(LEGACY_RELEASE)
-    await pool.execute("INSERT INTO release_workers VALUES ('old', 'shop@old', '{digest}', now())")
-
-    assert await pool.fetchval(current) == ["shop@old", "shop@1"]
-    assert await pool.fetchval(
-        "SELECT array_agg(workspace_id) FROM worker_releases WHERE worker = 'old'"
-    ) == [first]
-    await deploy(pool, load("2", [second]))
-    assert await pool.fetchval(legacy) == "shop@old"
-    await deploy(pool, load("3", [first]))
-    # So that worker's heartbeat restores no workflow, and its restart deploys nothing.
-    assert [tuple(row) for row in await pool.fetch(legacy)] == [("shop@", {})]
-    assert await pool.fetchval(current) == ["shop@3", "shop@2"]

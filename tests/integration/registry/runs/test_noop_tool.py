@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from runlane.cli.commands.processes import migrate_database
+from runlane.cli.commands.migration import migrate_database
 from runlane.db.connection import Pool
 from runlane.maintenance.built_in_tools import seed_tools
 from runlane.settings import Settings

@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 from pydantic import JsonValue, create_model
 
-from runlane.bridge.events import EVENT_SCHEMA_VERSION, LEAVES, Actor, BusEvent, Lane, envelope
+from runlane.bridge.events import LEAVES, Actor, BusEvent, Lane, envelope
 from runlane.bridge.events.catalog import EVENT_CATALOG
 from runlane.bridge.events.leaf import Leaf
 from runlane.bridge.events.payloads import base, scanning
@@ -133,11 +133,8 @@ def test_removing_an_event_is_breaking_but_adding_one_is_not() -> None:
     assert breaking_changes(fewer, everything) == []
 
 
-def test_payloads_are_compatible_with_every_release_of_their_schema_version() -> None:
-    paths = EVENT_SCHEMAS.folder.glob(f"events-v{EVENT_SCHEMA_VERSION}-*.json")
-    current = get_shapes(LEAVES.values())
-
-    broken = [each for path in paths for each in breaking_changes(json.loads(path.read_text()), current)]
+def test_payloads_are_compatible_with_the_latest_release() -> None:
+    broken = breaking_changes(json.loads(EVENT_SCHEMAS.read_text()), get_shapes(LEAVES.values()))
 
     assert broken == [], "Make the change compatible or increase EVENT_SCHEMA_VERSION."
 

@@ -170,7 +170,7 @@ def test_fatal_process_error_is_logged_redacted(
 def test_setting_enables_strict_mode(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RUNLANE_REDACTION", "strict")
     try:
-        processes._load()
+        processes.load_settings()
 
         assert scrub({"certificate": 1, "n": 1}) == {"n": 1}
     finally:

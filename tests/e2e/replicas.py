@@ -1,4 +1,4 @@
-"""Rolling replacement of processes, and API clients that run during it."""
+"""A load balancer for replicas of the API, and clients that keep calling while processes are replaced."""
 
 import asyncio
 from collections import Counter
@@ -10,13 +10,8 @@ from uuid import uuid4
 
 import httpx2
 
-from runlane.cli.platform import PROCESSES
-from runlane.core.processes import python_argv
 from runlane.db.connection import Pool
-from runlane.local.embedded.processes import ProcessSpec
-from tests.e2e.installation import Installation, until
 from tests.support.tcp import forward, serve_tcp
-from tests.support.tuned_cli import ENTRY_POINT
 
 RETRYABLE = frozenset({409, 429, 503})
 """409 means that another replica is handling the same request."""
@@ -117,30 +112,6 @@ class Callers:
                         self.refused.append(f"{method} {path}: {result.status_code} {result.text[:200]}")
                         return None
                 await asyncio.sleep(PAUSE_S)
-
-
-@dataclass(frozen=True, slots=True)
-class Upgrade:
-    """A rolling restart that follows `docs/operations/upgrading.md`."""
-
-    installation: Installation
-
-    async def restart_with_replica(self, name: str, **env: str) -> None:
-        """Start a temporary replica, restart the process, then stop the replica."""
-        stack = self.installation.platform.stack
-        replica = f"{name}-next"
-        argv = python_argv(ENTRY_POINT, *PROCESSES[name])
-        await stack.start_process(ProcessSpec(replica, argv, env))
-        await until(lambda: self._is_ready(replica, 1), STARTUP_TIMEOUT_S)
-        await stack.restart(name)
-        await until(lambda: self._is_ready(name, 2), STARTUP_TIMEOUT_S)
-        await stack.stop_process(replica)
-
-    async def _is_ready(self, name: str, times: int) -> bool:
-        """Return whether a process has logged `times` startups."""
-        kind = name.removesuffix("-next")
-        path = self.installation.platform.stack.log_path(name)
-        return await asyncio.to_thread(count_startups, path, kind) >= times
 
 
 STARTED = {
