@@ -4522,6 +4522,7 @@ CREATE TABLE work_items (
     snoozed_attempt integer,
     snoozed_since timestamp with time zone,
     release text,
+    arguments_hash bytea,
     CONSTRAINT work_items_aged_check CHECK ((aged >= 0)),
     CONSTRAINT work_items_attempt_check CHECK ((attempt >= 0)),
     CONSTRAINT work_items_body_hash_check CHECK ((length(body_hash) = 32)),
@@ -4563,6 +4564,7 @@ COMMENT ON COLUMN work_items.reason IS 'Why it failed or was cancelled.';
 COMMENT ON COLUMN work_items.aged IS 'Priority gained through ageing.';
 COMMENT ON COLUMN work_items.predecessor_id IS 'Previous holder of the key, which must end before this item starts.';
 COMMENT ON COLUMN work_items.is_unrepeatable IS 'An attempt that may run at most once has started.';
+COMMENT ON COLUMN work_items.arguments_hash IS 'A repeated call may match this instead of `body_hash`.';
 ALTER TABLE ONLY work_items
     ADD CONSTRAINT work_items_pkey PRIMARY KEY (workspace_id, id);
 CREATE INDEX work_items_archival ON work_items USING btree (id, ended_at) WHERE ((ended_at IS NOT NULL) AND (archived_at IS NULL));
@@ -4630,6 +4632,7 @@ GRANT UPDATE(snoozes) ON TABLE work_items TO runlane_worker;
 GRANT UPDATE(snoozed_attempt) ON TABLE work_items TO runlane_worker;
 GRANT UPDATE(snoozed_since) ON TABLE work_items TO runlane_worker;
 GRANT UPDATE(release) ON TABLE work_items TO runlane_worker;
+GRANT UPDATE(arguments_hash) ON TABLE work_items TO runlane_worker;
 
 -- work_kinds
 

@@ -162,5 +162,5 @@ def decide_firing(overlap: Overlap, *, is_paused: bool, open_runs: int, waiting:
 
 
 def localize(scheduled_at: datetime | None, utc_offset: timedelta | None) -> datetime | None:
-    """Return a run's stored time as its steps see it. A run that 0.3.0 has started keeps seeing UTC."""
+    """Return a run's stored time as its steps see it, which is in UTC if it has no offset."""
     return scheduled_at and scheduled_at.astimezone(timezone(utc_offset or timedelta(0)))

@@ -41,7 +41,7 @@ class AttemptOutcome(StrEnum):
     RETRIED = "retried"  # A transient failure with attempts left.
     EXPIRED = "expired"  # The lease expired without a report.
     RELEASED = "released"  # The worker gave up the lease.
-    SNOOZED = "snoozed"  # Stored as `released` with a `snoozed_until`, which older processes can read.
+    SNOOZED = "snoozed"  # Stored as `released` with a `snoozed_until`.
     CANCELLED = "cancelled"
 
 

@@ -29,7 +29,7 @@ from runlane.work.kinds import BUILT_IN_KINDS, AnyKind, runs_at_most_once
 from runlane.work.worker_scopes import covers_sql, serves_sql
 from runlane_sdk._values.json_limits import find_unstorable
 from runlane_sdk._values.json_schemas import compile_schema
-from runlane_sdk._values.untyped import check_task_size
+from runlane_sdk._values.untyped import as_plain_json, check_task_size, has_type_key
 from runlane_sdk._values.validation import MAX_ERRORS, MAX_LISTABLE_ERRORS, MAX_PATH_LENGTH, field_errors
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.kinds import DEFAULTS_KEY, KindSpec, Limit, split_defaults
@@ -271,9 +271,21 @@ def build_payload_validator(kind: AnyKind, *, is_step: bool = False) -> Callable
             given = encode_canonical(split_defaults(payload)[0])
         if all(any(find(given)) for find in alternatives):
             _reject(kind.name, find_errors(given))
+        if isinstance(kind, KindSpec) and not is_step and has_type_key(given):
+            _reject(kind.name, _find_unreadable(kind, given))
         return text if isinstance(kind, KindSpec) else given  # Built-in kinds have one version.
 
     return validate
+
+
+def _find_unreadable(kind: KindSpec, text: str) -> Iterable[tuple[str, str]]:
+    """Yield the arguments without an annotation that no worker could restore."""
+    for name, value in json.loads(text).items():
+        if not kind.payload_schema.get("properties", {}).get(name, {}).keys() & {"type", "anyOf", "$ref"}:
+            try:
+                as_plain_json(value)
+            except ValueError as error:
+                yield name, str(error)
 
 
 def _model_errors(model: type[BaseModel], text: str) -> Iterable[tuple[str, str]]:

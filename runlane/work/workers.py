@@ -32,7 +32,7 @@ SELECT name FROM work_kinds k WHERE workflow <> '' AND {serves_sql("k", "$worksp
   SELECT FROM workflow_definitions d WHERE d.workspace_id = $workspace_id AND d.name = k.workflow
     AND d.declaration -> 'application' = k.spec -> 'application')"""
 
-# A name without a host belongs to reloaded code, or to a check that 0.3.0 made at start-up.
+# A name without a host belongs to code that has been reloaded.
 _WORKERS: Final = f"""
 SELECT k.worker AS name, CASE WHEN is_live THEN 'online' ELSE 'offline' END AS status, modules, queues,
   coalesce(tasks, '{{}}') AS tasks,

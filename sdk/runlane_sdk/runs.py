@@ -267,9 +267,8 @@ class RunHandle:
             "pivots": [get_step_id(step, self.workflow) for step in pivots],
             "confirmed": confirmed,
             "reason": reason,
+            "current_release": current_release,
         }
-        if current_release:  # A server of 0.3.0 refuses the field.
-            body["current_release"] = True
         started = self.client.post(f"/v1/runs/{self.id}/rerun", body, idempotent=True)
         return replace(self, id=UUID(str(started["run_id"])))
 

@@ -35,6 +35,7 @@ work_items = table(
     required("priority", sa.Integer),
     nullable("key", sa.Text),  # Idempotency key.
     nullable("body_hash", sa.LargeBinary),  # SHA-256 of the request that used the key.
+    nullable("arguments_hash", sa.LargeBinary),  # A repeated call may match this instead. See `enqueue`.
     nullable("label", sa.Text),  # Subject of the item, as named by its producer.
     # Unfinished dependencies; at least the unsatisfied edges.
     required("open_deps", sa.Integer, default="0"),

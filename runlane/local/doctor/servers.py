@@ -47,8 +47,7 @@ async def check_worker_roles(settings: Settings) -> list[CheckResult]:
     detail = (
         f"These workers can read and change every workspace, because they use the system role: "
         f"{', '.join(f'{worker} ({application})' for worker, application in found)}. Give them a credential "
-        "from `runlane admin credential create`, and then change the system role's password. "
-        "See docs/operations/upgrading.md."
+        "from `runlane admin credential create`, and then change the system role's password."
     )
     return [CheckResult("worker credentials", CheckLevel.WARN, detail)]
 

@@ -58,7 +58,7 @@ FROM unnest($2::uuid[]) AS k (id),
 
 _WITH_RESULTS: Final = f"'{WorkflowTool.TASK}', '{WorkflowTool.CHILD}', '{WorkflowTool.RECEIVE}'"
 
-# A job of 0.3.0 has no release. Only the types of its run's release can have written its result.
+# A result without a release, such as one that a person has recorded, has the types of its run's release.
 # Under row-level security, no index serves a comparison with `coalesce`, unless that is in a subquery.
 _RESULTS: Final = f"""
 SELECT s.run_id, s.step_id, s.closed_at IS NOT NULL AS has_ended, j.subject_id, j.result AS value,

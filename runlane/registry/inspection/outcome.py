@@ -49,8 +49,7 @@ from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Con
 MAX_SUBJECTS: Final = 20
 MAX_SAVED_SUBJECTS: Final = 50_000
 MAX_CAUSE_CHARS: Final = 400
-# Earlier versions stored a frame as "  shop.py:3 in pay".
-_TRACEBACK_START: Final = re.compile(r'[ +]*(?:Exception Group )?Traceback \(|  (?:File "|\S{1,500}:\d+ in )')
+_TRACEBACK_START: Final = re.compile(r'[ +]*(?:Exception Group )?Traceback \(|  File "')
 _OWN_PREFIX: Final = re.compile(r"\A(runlane_sdk\.errors\.\w+|work\.[a-z_]+): ")
 _FOUND_LATE: Final = "found_late"
 _DEFERRED: Final = "deferred"

@@ -68,9 +68,9 @@ WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND subject_id > $4 AND
 ORDER BY subject_id LIMIT $5
 """
 
-# Version 0.3.0 identified an element without annotation by JSON that had type tags. A rerun keeps those
-# names, from which its idempotency keys derive, even if it gets the list anew.
-_TAGGED_ELEMENTS: Final = f"""
+# The stored identity of a wrapped element need not be the digest of its JSON values. A rerun keeps that
+# identity, from which its idempotency keys derive, even if it gets the list anew.
+_WRAPPED_ELEMENTS: Final = f"""
 SELECT j.spec -> 'element', j.spec ->> 'identity' FROM job_histories h, jobs j
 WHERE h.workspace_id = $1 AND h.id = $2 AND j.run_id = ANY (h.earlier_runs) AND j.step_id = $3
   AND j.spec ? 'identity' AND strpos(j.spec ->> 'element', '"{TYPE_KEY}"') > 0
@@ -151,18 +151,18 @@ async def _fetch_chunk(
     start = step["admit_cursor"].int if step["admit_cursor"] else 0
     end = min(start + limit, len(source.elements))
     source = replace(source, snapshot=await large_values.load_snapshot(conn, workspace_id, source.snapshot))
-    tagged = await conn.fetch(_TAGGED_ELEMENTS, workspace_id, step["run_id"], step["step_id"])
+    wrapped = await conn.fetch(_WRAPPED_ELEMENTS, workspace_id, step["run_id"], step["step_id"])
     splitter = Splitter()
-    build = partial(_build_subjects, source, range(start, end), _map_earlier_digests(tagged), splitter)
+    build = partial(_build_subjects, source, range(start, end), _map_earlier_digests(wrapped), splitter)
     subjects = await run_in_thread(workspace_id, build, size_chars=len(source.elements))
     await large_values.store(conn, Holder(workspace_id, step["run_id"]), splitter.texts)
     return subjects, end == len(source.elements)
 
 
-def _map_earlier_digests(tagged: Sequence[Record]) -> dict[str, str]:
-    """Return the first part of the identity of each element with tags, by the one that it would have now."""
+def _map_earlier_digests(wrapped: Sequence[Record]) -> dict[str, str]:
+    """Return the first part of the identity of each wrapped element, by the one that it would have now."""
     digests = {}
-    for element, identity in tagged:
+    for element, identity in wrapped:
         with suppress(ValueError):
             (current,) = identify_elements([encode_json(in_stored_order(as_plain_json(element)))])
             digests[current.partition("/")[0]] = identity.partition("/")[0]

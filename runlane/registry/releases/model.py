@@ -34,7 +34,7 @@ def declare(application: str, modules: Sequence[str], spec: WorkflowSpec) -> Dec
 
 
 def describe_behavior(declaration: Declaration) -> str:
-    """Return a text that is equal for unchanged code, although the steps of 0.3.0 had no `name`."""
+    """Return a text that is equal for code that differs at most in the titles of its steps."""
     definition = declaration["spec"]["definition"]
     steps = {
         step_id: {key: value for key, value in step.items() if key != "name"}

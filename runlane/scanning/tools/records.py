@@ -580,7 +580,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
     protocol = "tcp" if url or not fields.values.get("protocol") else fields.one_of("protocol", PROTOCOLS)
     discriminator = fields.excerpt("discriminator", 500)
     tags = fields.texts("tags", 100, 50)
-    is_possible = "possible" in (fields.values.get("verdict"), *tags)  # Tools for 0.1.0 send it as a tag.
+    is_possible = "possible" in (fields.values.get("verdict"), *tags)  # Stored results can have it as a tag.
     return FindingRecord(
         key=digest(
             check, port or "", identify_path(url.path, tags) if url else protocol, discriminator or ""

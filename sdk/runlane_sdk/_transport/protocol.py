@@ -57,7 +57,7 @@ from runlane_sdk.event_filter import EVENT_NAME
 from runlane_sdk.kinds import MAX_FUNCTION_LENGTH, PRIORITIES, QUEUE_NAME, KindSpec, Payload
 from runlane_sdk.snoozes import SnoozeLimitReached, find_snooze
 
-PROTOCOL_VERSION: Final = 10
+PROTOCOL_VERSION: Final = 11
 UNREADABLE: Final = "work.unreadable"  # The failure code for an item that other code may be able to run.
 WRONG_ARGUMENTS: Final = "step.arguments"  # The failure code for arguments that the right code cannot read.
 LOG_PREFIX: Final = "\x1e"  # Marks a `LogRecord` among the lines of the child's output.
@@ -193,9 +193,9 @@ class ReadyMessage(Payload):
     type: Literal["ready"] = "ready"
     kinds: tuple[KindSpec, ...] = ()
     workflows: tuple[WorkflowSpec, ...] = ()
-    types: dict[str, TaskTypes] = Field({}, exclude_if=lambda types: not types)
-    """By kind. Sent only if the worker asks for them, which one of 0.3.0 does not."""
-    traits: ProcessTraits | None = Field(None, exclude_if=lambda traits: traits is None)
+    types: dict[str, TaskTypes] = Field(default_factory=dict)
+    """By kind. Sent only when the worker loads the application."""
+    traits: ProcessTraits | None = None
     """Likewise."""
     statements: frozenset[str] = frozenset()
     has_stop_hooks: bool = False

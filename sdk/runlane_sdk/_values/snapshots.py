@@ -40,7 +40,7 @@ FindModule = Callable[[str], object]
 _TAG: Final = "$"
 SNAPSHOT_KEY: Final = "__runlane_snapshot__"
 _STORED_NAMES: Final[dict[type, str]] = {CancelOutcome: "runlane_sdk.step_graph:CancelOutcome"}
-"""The SDK's classes that have moved. Snapshots keep their old names, which earlier versions can read."""
+"""The SDK's classes that have moved. Stored snapshots have these names."""
 _SEQUENCES: Final = {each.__name__: each for each in (tuple, set, frozenset)}
 _MAPPINGS: Final = {each.__name__: each for each in (dict, OrderedDict, Counter)}
 _FACTORIES: Final = {
@@ -154,9 +154,7 @@ def detach_snapshot(attached: Any) -> tuple[Any, str | None]:
 
 def build_object(cls: Any, values: Mapping[str, Any]) -> Any:
     """Create a model or dataclass without its validators. A missing field gets its default."""
-    if has_hidden_state(cls) and issubclass(
-        cls, BaseModel
-    ):  # Only code from before 0.4.0 can have stored it.
+    if has_hidden_state(cls) and issubclass(cls, BaseModel):  # Only its own code can set that state.
         return cls(**values)
     built = object.__new__(cls)
     if issubclass(cls, BaseModel):

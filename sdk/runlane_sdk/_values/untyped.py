@@ -2,14 +2,11 @@
 
 Nothing tells the reader that a string was a `datetime`, so such a value is *wrapped* with its snapshot. JSON
 values are stored as they are, unless they look like a wrapper.
-
-Version 0.3.0 instead tagged each part with its type, as in `{"__runlane_type__": "date", "value": …}`. Those
-values can still be read. A wrapper has the same key, so that 0.3.0 refuses it instead of passing on a `dict`.
 """
 
 import json
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -20,7 +17,7 @@ from uuid import UUID
 from pydantic import AfterValidator, PlainSerializer, ValidationInfo
 from pydantic_core import to_json
 
-from runlane_sdk._values.codec import MAX_TASK_VALUE_BYTES, Codec, describe_excess, to_plain
+from runlane_sdk._values.codec import MAX_TASK_VALUE_BYTES, describe_excess, to_plain
 from runlane_sdk._values.round_trip import key_order, list_parts
 from runlane_sdk._values.snapshots import JSON_SCALARS, describe_elements, restore_snapshot, take_snapshot
 from runlane_sdk.errors import InvalidInput
@@ -28,10 +25,10 @@ from runlane_sdk.errors import InvalidInput
 MAX_WRAPPED_BYTES: Final = 4 * MAX_TASK_VALUE_BYTES
 TYPE_KEY: Final = "__runlane_type__"
 _WRAPPER: Final = "snapshot"
-_SCALARS: Final = {
-    each.__name__: Codec[Any](each) for each in (bytes, date, datetime, Decimal, time, timedelta, UUID)
-}
-_COLLECTIONS: Final = {each.__name__: each for each in (dict, frozenset, set)}
+_SCALARS: Final = {each.__name__ for each in (bytes, date, datetime, Decimal, time, timedelta, UUID)}
+_UNREADABLE: Final = (
+    f"A part with the key {TYPE_KEY} cannot be read. If an old runlane-sdk wrote it, upgrade that SDK."
+)
 
 
 def wrap(plain: Any, snapshot: str | None = None) -> Any:
@@ -51,7 +48,7 @@ def unwrap(stored: Any) -> Any:
 
 
 def has_type_key(text: str) -> bool:
-    """Return whether JSON text has a wrapper, a tag of 0.3.0, or a part that looks like one."""
+    """Return whether JSON text has a wrapper, or a part that looks like one."""
     return f'"{TYPE_KEY}":' in text
 
 
@@ -101,37 +98,29 @@ def _sort_members(value: Any) -> Any:
 
 def restore_untyped(stored: Any) -> Any:
     """Undo `dump_untyped`, or raise `ValueError`. The snapshot may name only the standard types."""
-    if _is_wrapper(stored):
-        snapshot = stored.get(_WRAPPER)
-        return restore_snapshot(snapshot, (), lambda _: None) if snapshot else stored["value"]
-    if isinstance(stored, list):
-        return [restore_untyped(each) for each in stored]
-    if not isinstance(stored, dict):
-        return stored
-    if TYPE_KEY not in stored:
-        return {key: restore_untyped(each) for key, each in stored.items()}
-    return _read_tag(stored)
-
-
-def _read_tag(stored: dict[str, Any]) -> Any:
-    name = stored[TYPE_KEY]
-    try:
-        if name in _COLLECTIONS:
-            return _COLLECTIONS[name](restore_untyped(stored["value"]))
-        return _SCALARS[name].decode(to_json(stored["value"]).decode())
-    except (KeyError, TypeError):  # For example, a tuple in a set has become a list.
-        raise ValueError(f"Cannot restore this {name!s:.80}. Annotate its exact type.") from None
+    return _replace_wrappers(stored, _restore_wrapper)
 
 
 def as_plain_json(stored: Any) -> Any:
     """Return a stored value as the JSON values that an annotation expects, or raise `ValueError`."""
+    return _replace_wrappers(stored, unwrap)
+
+
+def _restore_wrapper(wrapper: dict[str, Any]) -> Any:
+    snapshot = wrapper.get(_WRAPPER)
+    return restore_snapshot(snapshot, (), lambda _: None) if snapshot else wrapper["value"]
+
+
+def _replace_wrappers(stored: Any, read: Callable[[Any], Any]) -> Any:
     if _is_wrapper(stored):
-        return stored["value"]
+        return read(stored)
     if isinstance(stored, list):
-        return [as_plain_json(each) for each in stored]
-    if isinstance(stored, dict) and TYPE_KEY not in stored:
-        return {key: as_plain_json(each) for key, each in stored.items()}
-    return to_plain(_read_tag(stored)) if isinstance(stored, dict) else stored
+        return [_replace_wrappers(each, read) for each in stored]
+    if not isinstance(stored, dict):
+        return stored
+    if TYPE_KEY in stored:
+        raise ValueError(_UNREADABLE)
+    return {key: _replace_wrappers(each, read) for key, each in stored.items()}
 
 
 def check_task_size(text: str, subject: str) -> None:
@@ -150,7 +139,7 @@ def check_task_size(text: str, subject: str) -> None:
 def identify_argument(stored: Any, path: Sequence[str]) -> object:
     """Return the JSON values by which a task's limits apply, given an argument and a path within it.
 
-    A wrapped UUID or date is named as in 0.3.0, so that its calls stay in order across an upgrade.
+    Work items store the digest of the result, so its form must never change.
     """
     with suppress(ValueError):
         stored = restore_untyped(stored)
@@ -175,8 +164,6 @@ def list_members(stored: Any) -> list[Any] | None:
             return None
         members = describe_elements(stored["value"], stored.get(_WRAPPER))
         return [wrap(each["element"], _drop_if_json(each.get("snapshot"))) for each in members]
-    if isinstance(stored, dict) and stored.get(TYPE_KEY) in ("set", "frozenset"):
-        stored = stored.get("value")
     return stored if isinstance(stored, list) else None
 
 

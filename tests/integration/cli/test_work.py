@@ -120,7 +120,7 @@ async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: Que
 
 async def test_only_show_prints_a_traceback(terminal: Terminal, queue: QueueHarness) -> None:
     (added,) = await queue.add(item())
-    await queue.fail(await queue.claim_one(), error="KeyError: 7\n  tasks.py:3 in bill")
+    await queue.fail(await queue.claim_one(), error='KeyError: 7\n  File "tasks.py", line 3, in bill')
 
     for command in (["list"], ["show", str(added)]):
         printed = (await terminal.run("work", *command)).out

@@ -9,7 +9,7 @@ from runlane.registry.inspection.outcome import summarize_error
     ("error", "line"),
     [
         ("work.timed_out: Too slow.", "Too slow."),
-        ("runlane_sdk.errors.PermanentError: No card.\n  shop.py:3 in pay", "No card."),
+        ('runlane_sdk.errors.PermanentError: No card.\n  File "shop.py", line 3, in pay', "No card."),
         ("KeyError: 'work.day: 1'", "KeyError: 'work.day: 1'"),
     ],
 )

@@ -243,27 +243,23 @@ def test_codec_knows_whether_decoding_runs_a_users_code(annotation: object, has_
 
 
 @pytest.mark.parametrize(
-    ("value", "tags"),
+    ("value", "plain"),
     [
         ({"a": [1, None]}, {"a": [1, None]}),
-        ({"a": Decimal("1.50")}, {"a": tagged("Decimal", "1.50")}),
-        ([b"\xff"], [tagged("bytes", "_w==")]),
-        ({9, 10}, tagged("set", [10, 9])),
-        (frozenset({date(2027, 1, 1)}), tagged("frozenset", [tagged("date", "2027-01-01")])),
-        ({Decimal(1): {2}}, tagged("dict", [[tagged("Decimal", "1"), tagged("set", [2])]])),
-        ({TAG: "date"}, tagged("dict", [[TAG, "date"]])),
+        ({"a": Decimal("1.50")}, {"a": "1.50"}),
+        ([b"\xff"], ["_w=="]),
+        ({9, 10}, [10, 9]),
+        (frozenset({date(2027, 1, 1)}), ["2027-01-01"]),
+        ({Decimal(1): {2}}, {"1": [2]}),
+        ({TAG: "date"}, {TAG: "date"}),
     ],
 )
-def test_value_without_annotation_has_a_snapshot_and_its_old_form_stays_readable(
-    value: object, tags: object
-) -> None:
+def test_value_without_annotation_has_a_snapshot(value: object, plain: object) -> None:
     stored = ValueType(Untyped).dump(value, "payload")
 
     assert stored == value or stored.keys() == {TAG, "value", "snapshot"}
-    assert sorted(map(repr, as_plain_json(stored))) == sorted(map(repr, as_plain_json(tags)))
-    assert (
-        take_snapshot(restore_untyped(stored)) == take_snapshot(restore_untyped(tags)) == take_snapshot(value)
-    )
+    assert as_plain_json(stored) == plain
+    assert take_snapshot(restore_untyped(stored)) == take_snapshot(value)
 
 
 def test_members_of_a_wrapped_set_keep_their_types() -> None:
@@ -272,28 +268,33 @@ def test_members_of_a_wrapped_set_keep_their_types() -> None:
     assert [restore_untyped(each) for each in list_members(stored) or ()] == ["a", Decimal(10), Decimal(9)]
 
 
-def test_limit_key_of_an_argument_is_the_same_as_with_tags() -> None:
+def test_limit_key_of_an_argument_never_changes() -> None:
     day = tagged("date", "2027-01-01")
     stored = ValueType(Untyped).dump({"day": date(2027, 1, 1), "shop": "a"}, "payload")
 
-    assert identify_argument(stored, ["day"]) == identify_argument({"day": day}, ["day"]) == day
+    assert identify_argument(stored, ["day"]) == day
     assert identify_argument(stored, ["shop"]) == "a"
 
 
-def test_tags_are_read_only_from_json() -> None:
-    assert Codec[Any](Untyped).convert(tagged("set", [1])) == tagged("set", [1])
-    assert as_plain_json([tagged("bytes", "_w=="), tagged("set", [1])]) == ["_w==", [1]]
-    with pytest.raises(ValueError, match=r"^Cannot restore this Popen\."):
-        restore_untyped(tagged("Popen", 1))
+def test_wrappers_are_read_only_from_json() -> None:
+    wrapper = ValueType(Untyped).dump({1}, "result")
+
+    assert Codec[Any](Untyped).convert(wrapper) == wrapper
+
+
+@pytest.mark.parametrize("read", [as_plain_json, restore_untyped])
+def test_value_of_an_old_sdk_is_refused_and_not_taken_for_a_dict(read: Callable[[Any], Any]) -> None:
+    with pytest.raises(ValueError, match="upgrade that SDK"):
+        read({"prices": [tagged("Decimal", "1.50")]})
 
 
 @pytest.mark.parametrize(
     ("stored", "members"),
     [
         ([1], [1]),
-        (tagged("set", [1]), [1]),
-        (tagged("frozenset", [1]), [1]),
-        (tagged("dict", [[1, 2]]), None),
+        (ValueType(Untyped).dump({1}, "result"), [1]),
+        (ValueType(Untyped).dump(frozenset({1}), "result"), [1]),
+        (ValueType(Untyped).dump({1: 2}, "result"), None),
     ],
 )
 def test_only_lists_and_sets_have_members(stored: object, members: object) -> None:

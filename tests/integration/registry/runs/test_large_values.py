@@ -4,6 +4,7 @@ import asyncio
 import json
 from asyncio import to_thread
 from collections.abc import AsyncIterator, Callable
+from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
@@ -19,6 +20,7 @@ from runlane.work.model import AttemptSuccess
 from runlane_sdk import Client, RunHandle
 from runlane_sdk._values.codec import MAX_VALUE_BYTES
 from runlane_sdk._values.large_values import LARGE_KEY, Splitter
+from runlane_sdk._values.untyped import dump_untyped
 from tests.support.paths import ROOT
 from tests.support.registry import large_workflows as app
 from tests.support.registry.applications import ServerClient, register_application
@@ -282,7 +284,10 @@ async def test_no_other_text_can_be_stored_under_a_digest(flow: Flow) -> None:
 
 async def test_rerun_keeps_the_keys_of_elements_that_were_stored_with_tags(flow: Flow) -> None:
     await flow.start(list=echo(), each=echo("list") | {"for_each": "list"})
-    await flow.complete(result=[{"__runlane_type__": "Decimal", "value": "1.50"}])
+    await flow.complete(result=dump_untyped([Decimal("1.50")]))
+    migrated = """UPDATE jobs SET spec = spec || '{"identity": "of-its-tags/1"}' WHERE step_id = 'each'"""
+    await flow.advance()
+    assert await flow.runs.api.pool.execute(migrated) == "UPDATE 1"
     key = await flow.key(await flow.crash())
     await flow.rerun(from_step="list")
     await flow.complete(result=["2", "1.50"])
