@@ -52,7 +52,7 @@ def create_environment(folder: Path) -> Path:
 
 
 def find_oldest_python() -> str:
-    """Return the oldest Python that the SDK and 0.3.0 support, or skip the test if it is not installed."""
+    """Return the oldest Python that the SDK supports, or skip the test if it is not installed."""
     found = subprocess.run([UV, "python", "find", "--no-project", "3.11"], capture_output=True, text=True)
     return found.stdout.strip() or pytest.skip("Python 3.11 is not installed.")
 
@@ -97,6 +97,15 @@ class Version(InstallationClient):
         result = await run_command(self.folder, *arguments, python=self.python)
         assert result.code == 0, result.out + result.err
         return result.out
+
+    async def wait_for_run(self, run_id: str, state: str) -> None:
+        """Ask the API, which answers alike in every version."""
+
+        async def has_state() -> bool:
+            run = await asyncio.to_thread(self.api.get, f"/v1/runs/{run_id}")
+            return run["status"] == state or state in str(run["blocked_reason"])
+
+        await until(has_state, LIMIT_S, poll_s=0.1)
 
     async def scan(self, web: WebServer, mode: str) -> None:
         await self.command("scan", web.host, "--ports", str(web.port), "--no-external", mode)
@@ -157,11 +166,6 @@ async def read_commands(folder: Path, run_id: str) -> tuple[str, ...]:
 
 
 async def wait_for_completion(version: Version, run_id: str) -> None:
-    """Wait for a run that the previous version started, and check that its workflow kept the old path."""
-
-    async def is_closed() -> bool:
-        assert "patch next" not in await read_commands(version.folder, run_id)
-        return bool(await version.pool.fetchval("SELECT closed_at FROM job_histories WHERE id = $1", run_id))
-
-    await until(is_closed, LIMIT_S, poll_s=0.3)
+    await version.wait_for_run(run_id, "completed")
+    await read_commands(version.folder, run_id)
     assert await version.pool.fetchval(_COMPLETIONS, run_id) == 1

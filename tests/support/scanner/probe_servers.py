@@ -78,7 +78,11 @@ class WebServer:
 
 @asynccontextmanager
 async def serve_http(
-    respond: Callable[[Request], Reply | bytes], *, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None
+    respond: Callable[[Request], Reply | bytes],
+    *,
+    host: str = "127.0.0.1",
+    port: int = 0,
+    tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[WebServer]:
     """Serve HTTP. If `respond` returns bytes, send them verbatim and close the connection."""
     web = WebServer(host)
@@ -98,8 +102,7 @@ async def serve_http(
             if isinstance(reply, bytes):
                 return
 
-    async with serve_tcp(handler, host=host, tls=tls) as port:
-        web.port = port
+    async with serve_tcp(handler, host=host, port=port, tls=tls) as web.port:
         yield web
 
 

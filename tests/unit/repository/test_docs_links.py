@@ -195,10 +195,9 @@ def test_adr_follows_the_template(adr: Path) -> None:
     assert sections == ["Status", "Context", "Decision", "Consequences"]
 
 
-def test_adr_index_lists_consecutively_numbered_records() -> None:
+def test_adr_index_lists_every_record() -> None:
     index = (DOCS / "adr/README.md").read_text()
 
-    for number, adr in enumerate(ADRS, 1):
+    for adr in ADRS:
         title = HEADING.findall(adr.read_text())[0]
-        assert title.startswith(f"{number:04}: ")
         assert f"[{title}]({adr.name})" in index

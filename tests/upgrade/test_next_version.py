@@ -59,7 +59,7 @@ INSERTIONS = {
     ),
     "workflows/run.py": (
         "        self._scans.start()\n",
-        '        if workflow.patched("next"):\n            await workflow.sleep(0.01, summary="next")\n',
+        '        await workflow.sleep(0.01, summary="next")\n',  # No stored history has this command.
     ),
 }
 """By file, an existing line and the code that the next version has before it."""
@@ -115,8 +115,6 @@ async def test_waiting_work_finishes_once_and_a_new_check_runs_after_an_upgrade(
 
             assert await scan(new, scanned, "--changed") == {OLD_PATH, NEW_PATH}
             assert await pool.fetchval(_FINDINGS) == [scanned.host]
-            newest = await pool.fetchval("SELECT id::text FROM job_histories ORDER BY id DESC LIMIT 1")
-            assert "patch next" in await read_commands(folder, newest)
             assert (new.effects, waiting.targets.count(OLD_PATH)) == ({"release build": 1}, 0)
 
             (folder / restore_tasks.GO).touch()
@@ -126,6 +124,10 @@ async def test_waiting_work_finishes_once_and_a_new_check_runs_after_an_upgrade(
 
             await wait_for_completion(new, release)
             await wait_for_completion(new, paused_scan)
+            assert "timer: next" in await read_commands(folder, release)
+            assert await pool.fetch("SELECT loop, error FROM parked_units") == []
+            (backup,) = (folder / "backups").iterdir()
+            assert backup.name.startswith("before-upgrade-")
             await new.wait_for("SELECT status = 'done' FROM work_items WHERE id = $1", delayed)
             assert new.effects == {"release build": 1, "release deploy": 1, "delayed": 1}
             assert [waiting.targets.count(path) for path in (OLD_PATH, NEW_PATH)] == [1, 1]
