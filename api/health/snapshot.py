@@ -25,7 +25,7 @@ from runlane.maintenance.db_health import probe_disk
 from runlane.maintenance.heartbeats import LOST_AFTER, LostHost, list_lost_hosts
 from runlane.maintenance.recovery import omit_open_runs
 from runlane.registry.automation.schedules import ScheduleRow, list_all_schedules
-from runlane.registry.lifecycle.blocked_reasons import BlockCode, has_reason_sql
+from runlane.registry.lifecycle.blocked_reasons import BlockCode, has_reason_sql, join_reasons_sql
 from runlane.work.queries import UnclaimedKind, find_unclaimed_kinds
 from runlane.work.states import is_held_sql
 from runlane.work.triggers import select_workspaces
@@ -69,7 +69,8 @@ OPERATED_WORKSPACES: Final = (
 )
 
 _RUNS_WITHOUT_WORKER: Final = f"""
-SELECT DISTINCT ON (s.id) 'run/' || h.id AS subject, h.blocked_reason, h.workspace_id, s.name AS workspace
+SELECT DISTINCT ON (s.id) 'run/' || h.id AS subject, h.workspace_id, s.name AS workspace,
+  {join_reasons_sql("h")} AS blocked_reason
 FROM job_histories h JOIN workspaces s ON s.id = h.workspace_id AND s.deleted_at IS NULL
 WHERE h.closed_at IS NULL AND {has_reason_sql("h", BlockCode.NO_WORKER)} ORDER BY s.id, h.id
 """

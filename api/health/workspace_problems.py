@@ -23,7 +23,12 @@ from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.parking import MAX_ERROR_LENGTH
 from runlane.registry.automation.held_events import HELD_EVENTS
 from runlane.registry.jobs.workflow_jobs import REFUSED
-from runlane.registry.lifecycle.blocked_reasons import BlockCode, has_reason_sql, is_only_paused_sql
+from runlane.registry.lifecycle.blocked_reasons import (
+    BlockCode,
+    has_reason_sql,
+    is_only_paused_sql,
+    join_reasons_sql,
+)
 from runlane.registry.lifecycle.pending_reason import format_time
 from runlane.registry.lifecycle.states import OUT_OF_SCOPE
 from runlane.registry.releases.queries import workers_sql
@@ -105,7 +110,7 @@ def _is_stalled_sql(run: str, since: str) -> str:
        FROM jobs WHERE run_id = {run}.id AND completed_at IS NULL) IS NOT TRUE"""
 
 
-_HOLD_UP: Final = f"""coalesce(h.blocked_reason, (
+_HOLD_UP: Final = f"""coalesce({join_reasons_sql("h")}, (
   SELECT 'step ' || step_id || CASE tool_id WHEN '{WorkflowTool.RECEIVE}' THEN ' awaits a value'
                                             ELSE ' does not end' END
   FROM run_steps WHERE run_id = h.id AND status = 'running' ORDER BY position LIMIT 1), 'no job ends')"""
@@ -317,7 +322,8 @@ ORDER BY w.workspace_id, w.kind, w.id
 """
 
 _HELD_RUNS: Final = f"""
-SELECT DISTINCT ON (h.workspace_id, h.name) h.workspace_id, 'run/' || h.id, h.name, h.blocked_reason, NULL
+SELECT DISTINCT ON (h.workspace_id, h.name) h.workspace_id, 'run/' || h.id, h.name,
+  {join_reasons_sql("h")}, NULL
 FROM job_histories h
 WHERE h.closed_at IS NULL
   AND {has_reason_sql("h", BlockCode.PAUSED, BlockCode.HOSTS_PAUSED, BlockCode.BLACKOUT)}
@@ -334,7 +340,8 @@ ORDER BY workspace_id, name, id
 """
 
 _DISABLED_TOOLS: Final = f"""
-SELECT DISTINCT ON (h.workspace_id, t.id) h.workspace_id, 'run/' || h.id, t.id, h.blocked_reason, NULL
+SELECT DISTINCT ON (h.workspace_id, t.id) h.workspace_id, 'run/' || h.id, t.id,
+  {join_reasons_sql("h")}, NULL
 FROM job_histories h JOIN run_steps s ON s.run_id = h.id JOIN tools t ON t.id = s.tool_id
 WHERE h.closed_at IS NULL AND {has_reason_sql("h", BlockCode.TOOL_DISABLED)}
   AND s.status = 'running' AND NOT t.enabled

@@ -226,7 +226,7 @@ INVARIANTS: Final = (
     Invariant(
         "I5.runs_close",
         "Every run is closed, unless it is blocked and needs an operator.",
-        "SELECT id AS offender FROM job_histories WHERE closed_at IS NULL AND blocked_reason IS NULL",
+        "SELECT id AS offender FROM job_histories WHERE closed_at IS NULL AND blocked_reasons = '[]'",
         InvariantTiming.AT_REST,
     ),
     Invariant(

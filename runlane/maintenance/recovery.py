@@ -300,7 +300,7 @@ WHERE h.closed_at IS NULL AND h.owner IS NOT NULL AND h.nudged_at IS NULL AND ((
       OR j.due_at > statement_timestamp())
     FROM jobs j WHERE j.run_id = s.run_id AND j.step_id = s.step_id AND j.{LIVE_JOB} LIMIT 1), false))
   FROM run_steps s WHERE s.run_id = h.id AND s.status = '{StepStatus.RUNNING}')
-  OR h.is_queued OR h.blocked_reason IS NOT NULL AND (
+  OR h.is_queued OR h.blocked_reasons <> '[]' AND (
     SELECT every(j.toolset <> '{WORKFLOW_TOOLSET}' AND j.due_at > statement_timestamp())
     FROM jobs j WHERE j.run_id = h.id AND j.{LIVE_JOB}))
 """
@@ -360,7 +360,7 @@ SELECT h.id FROM job_histories h
 WHERE h.closed_at IS NULL AND h.created_at > clock_timestamp() - interval '{LOOKBACK_DAYS} days'
   AND h.created_at < clock_timestamp() - interval '{STALLED_S} s'
   AND NOT EXISTS (SELECT FROM jobs j WHERE j.run_id = h.id AND j.completed_at IS NULL)
-  AND NOT (h.chain_id IS NOT NULL AND h.blocked_reason IS NOT NULL) AND NOT h.is_queued
+  AND NOT (h.chain_id IS NOT NULL AND h.blocked_reasons <> '[]') AND NOT h.is_queued
 ORDER BY random() LIMIT {MAX_STALLED_RUNS}
 """
 

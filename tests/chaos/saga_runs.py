@@ -24,7 +24,7 @@ _ENDING: Final = """
 SELECT status, owed_undos <> held_undos, unknown_pivots FROM job_histories
 WHERE id = $1 AND closed_at IS NOT NULL
 """
-_IS_PENDING: Final = "SELECT 1 FROM job_histories WHERE id = $1 AND cancellation IS NOT NULL"
+_IS_PENDING: Final = "SELECT 1 FROM job_histories WHERE id = $1 AND stop_request ->> 'outcome' IS NOT NULL"
 _TIME_OUT_NOW: Final = """
 UPDATE commands SET due_at = now() WHERE kind = $2 AND payload ->> 'run' = $1::uuid::text AND done_at IS NULL
 """

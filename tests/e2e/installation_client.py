@@ -60,5 +60,5 @@ class InstallationClient:
 
     async def wait_for_run(self, run_id: str, state: str) -> None:
         """Wait until a run has a status, or a blocked reason that contains it."""
-        matches = "SELECT status = $2 OR blocked_reason ~ $2 FROM job_histories WHERE id = $1"
+        matches = "SELECT status = $2 OR blocked_reasons::text ~ $2 FROM job_histories WHERE id = $1"
         await self.wait_for(matches, run_id, state)

@@ -185,9 +185,7 @@ async def test_child_keeps_its_parents_release_and_the_next_run_takes_the_curren
         (folder / "rounds.py").write_text(RELEASE.format(version=version, field=field))
         return installation.deployed("rounds", folder, "rounds")
 
-    is_held = (
-        "SELECT strpos(blocked_reason, 'The next run cannot start') > 0 FROM job_histories WHERE id = $1"
-    )
+    is_held = "SELECT blocked_reasons::text ~ 'The next run cannot start' FROM job_histories WHERE id = $1"
     async with deploy("old"):
         run = RunHandle((await to_thread(client.start_run, "rounds")).id, client)
         async with deploy("broken", "currency: str"):

@@ -125,7 +125,7 @@ async def test_each_run_keeps_its_version_through_a_deploy_and_a_rollback(
         return [await run.aresult("ship", RUN_LIMIT_S) for run in runs]
 
     async def wait_until_blocked(run: RunHandle, reason: str) -> None:
-        blocked = "SELECT strpos(blocked_reason, $2) > 0 FROM job_histories WHERE id = $1"
+        blocked = "SELECT strpos(blocked_reasons::text, $2) > 0 FROM job_histories WHERE id = $1"
         await until(lambda: installation.pool.fetchval(blocked, run.id, reason), RUN_LIMIT_S)
 
     async with deployed(installation, tmp_path / "old", OLD):

@@ -4,12 +4,11 @@ from collections.abc import Mapping
 from typing import Any
 from uuid import UUID
 
-from runlane.bridge.bus.audit import AuditContext
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_histories
 from runlane.registry.lifecycle.states import RUNS
-from runlane.registry.runs.cancel import cancel_run
+from runlane.registry.runs.cancel import TIMED_OUT, cancel_run
 from runlane.registry.runs.lookups import lock_run
 from runlane_sdk._engine.run_state import StopRequest
 
@@ -23,6 +22,4 @@ async def fail_run(conn: Connection, payload: Mapping[str, Any]) -> None:
     if not await query.exists(conn, job_histories, job_histories.c.id == run_id):  # Purged.
         return
     if (await lock_run(conn, workspace_id, run_id)).status not in RUNS.terminal:
-        await cancel_run(
-            conn, workspace_id, run_id, AuditContext(reason="The run timed out."), StopRequest.TIMEOUT
-        )
+        await cancel_run(conn, workspace_id, run_id, TIMED_OUT, StopRequest.TIMEOUT)

@@ -24,7 +24,7 @@ _BLOCKED = f"""
 WITH blocked AS (
   SELECT DISTINCT h.id
   FROM workers w
-  JOIN job_histories h ON h.closed_at IS NULL AND h.blocked_reason IS NOT NULL
+  JOIN job_histories h ON h.closed_at IS NULL AND h.blocked_reasons <> '[]'
     AND {commands.is_scanning_sql("h")}
   JOIN workspaces s ON s.id = h.workspace_id
   WHERE w.id = ANY($worker_ids::uuid[])

@@ -47,7 +47,7 @@ from runlane.registry.inspection.step_states import load_run_states
 from runlane.registry.inspection.waits import Wait, waits_for
 from runlane.registry.jobs.elements import element_sql
 from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
-from runlane.registry.lifecycle.blocked_reasons import BlockedReason
+from runlane.registry.lifecycle.blocked_reasons import BlockedReason, join_reasons_sql
 from runlane.registry.lifecycle.guards import IN_PROGRESS, is_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
@@ -472,7 +472,16 @@ _KIND: Final = case(
     {stored: kind for kind, stored in _STORED_KINDS.items()}, value=job_histories.c.kind, else_="scan"
 )
 _ERROR_TYPE: Final = case((job_histories.c.status == RunStatus.FAILED, ERROR_TYPE))
-_RUNS: Final = select(*query.columns(job_histories, Run, kind=_KIND, error_type=_ERROR_TYPE))
+_RUNS: Final = select(
+    *query.columns(
+        job_histories,
+        Run,
+        kind=_KIND,
+        error_type=_ERROR_TYPE,
+        cancellation=job_histories.c.stop_request["outcome"].astext,
+        blocked_reason=literal_column(join_reasons_sql("job_histories")),
+    )
+)
 
 
 async def resolve_filter(conn: Connection, workspace_id: UUID, filters: RunFilter) -> RunFilter:
@@ -657,9 +666,9 @@ async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, cache: Job
     )
 
 
-_PROGRESS: Final = """
+_PROGRESS: Final = f"""
 SELECT s.step_id, s.status, s.admitted_at IS NOT NULL AS is_admitted, s.opened_at, h.status AS run_status,
-       h.blocked_reason, statement_timestamp() AS as_of
+       {join_reasons_sql("h")} AS blocked_reason, statement_timestamp() AS as_of
 FROM run_steps s JOIN job_histories h ON h.id = s.run_id
 WHERE s.workspace_id = $1 AND s.run_id = $2
 ORDER BY s.position

@@ -55,8 +55,8 @@ SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.sett
   s.opened_at, s.received IS NOT NULL AS has_value, {_IS_SCAN} AS is_scan,
   CASE s.tool_id WHEN '{WorkflowTool.APPROVAL}' THEN s.config ->> 'message' END AS question,
   h.status AS run_status, h.owed_undos, h.failure, h.successor_id, h.blocked_reasons,
-  h.held_undos, h.unknown_pivots, h.cancellation, h.next_id, s.unless,
-  h.chain_cancel_request IS NOT NULL AS is_chain_cancelled,
+  h.held_undos, h.unknown_pivots, h.stop_request ->> 'outcome' AS cancellation, h.next_id, s.unless,
+  (h.stop_request -> 'stops_chain' = 'true') IS TRUE AS is_chain_cancelled,
   CASE WHEN h.closed_at IS NOT NULL AND h.chain_id IS NOT NULL
       AND h.next_id IS NULL AND h.successor_id IS NULL
     THEN (SELECT count(*) FROM sent_values

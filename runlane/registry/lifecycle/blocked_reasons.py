@@ -1,7 +1,7 @@
 """The reasons why a run's steps cannot proceed.
 
 They are stored in `job_histories.blocked_reasons`. Code branches on a reason's `code` and `step_id`. The
-`text` is only for people, and so is the sentence in the column `blocked_reason`, which joins the texts.
+`text` is only for people, and so is the API's `blocked_reason`, which joins the texts.
 """
 
 from collections.abc import Iterable, Mapping
@@ -30,11 +30,7 @@ class BlockCode(StrEnum):
     LIMIT = "limit"  # its next child would exceed the workspace's limit on open scans
     NEXT_RUN = "next_run"  # the next run of its chain cannot start with the current version of the workflow
     TURN = "turn"  # its workflow's `concurrency`, or the run that has the key of its next child
-    OTHER = "other"  # another version of Runlane recorded the reason
-
-    @classmethod
-    def _missing_(cls, value: object) -> BlockCode:
-        return cls.OTHER
+    OTHER = "other"  # an upgrade found only its text
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +63,12 @@ def sort_reasons(reasons: Iterable[BlockedReason]) -> list[BlockedReason]:
 def join_reasons(reasons: Iterable[BlockedReason]) -> str:
     """Return one sentence for all reasons, or "" if there are none."""
     return "; ".join(dict.fromkeys(reason.text for reason in reasons))
+
+
+def join_reasons_sql(run: str) -> str:
+    """Like `join_reasons`, for the run with this alias. The sentence is NULL if there are no reasons."""
+    return f"""(SELECT string_agg(DISTINCT text COLLATE "C", '; ' ORDER BY text COLLATE "C")
+  FROM jsonb_to_recordset({run}.blocked_reasons) AS reason (text text))"""  # noqa: S608
 
 
 def has_reason_sql(run: str, *codes: BlockCode) -> str:

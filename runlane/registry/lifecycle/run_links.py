@@ -17,6 +17,7 @@ from runlane.db import commands, query
 from runlane.db.connection import Connection
 from runlane.db.lookups import lookup_sql
 from runlane.db.tables import job_histories
+from runlane_sdk.outcomes import CancelOutcome
 
 IS_LAST: Final = "next_id IS NULL AND successor_id IS NULL"
 """SQL for a run that neither a next run nor a rerun continues."""
@@ -63,14 +64,14 @@ SELECT parent_id, unsettled_id, is_owing FROM ({UNSETTLED_DESCENDANTS.format(wor
 WHERE parent_id = ANY ($2::uuid[]) ORDER BY is_owing DESC, unsettled_id
 """  # noqa: S608
 
-_PENDING_STOPS: Final = """
+_PENDING_STOPS: Final = f"""
 WITH RECURSIVE line AS (
-  SELECT id, parent_id, cancel_request FROM job_histories WHERE workspace_id = $1 AND id = $2
+  SELECT id, parent_id, stop_request FROM job_histories WHERE workspace_id = $1 AND id = $2
   UNION ALL
-  SELECT h.id, h.parent_id, h.cancel_request FROM line JOIN job_histories h ON h.id = line.parent_id
+  SELECT h.id, h.parent_id, h.stop_request FROM line JOIN job_histories h ON h.id = line.parent_id
 )
-SELECT id FROM line WHERE cancel_request IS NOT NULL
-"""
+SELECT id FROM line WHERE stop_request ->> 'outcome' = '{CancelOutcome.PENDING}'
+"""  # noqa: S608
 
 
 class UnsettledChild(NamedTuple):

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from uuid import UUID
 
 from runlane.db.connection import Connection, Record
-from runlane.registry.lifecycle.blocked_reasons import BlockedReason, join_reasons, load_reasons, sort_reasons
+from runlane.registry.lifecycle.blocked_reasons import BlockedReason, load_reasons, sort_reasons
 from runlane.registry.lifecycle.guards import LIVE_JOB
 
 # Ordered to use `jobs_live`. With EXISTS, the planner expects an early match in a large step and scans the
@@ -22,9 +22,9 @@ _STORE_REASONS = """
 WITH free AS (
   SELECT id FROM job_histories WHERE id = $1 AND closed_at IS NULL FOR NO KEY UPDATE SKIP LOCKED
 )
-UPDATE job_histories h SET blocked_reason = $2, blocked_reasons = $3
+UPDATE job_histories h SET blocked_reasons = $2
 FROM free
-WHERE h.id = free.id AND h.blocked_reasons = $4
+WHERE h.id = free.id AND h.blocked_reasons = $3
 """
 
 
@@ -39,9 +39,8 @@ async def store_reasons(
 ) -> None:
     """Replace the reasons why a run is blocked, if they differ from those that the caller has read.
 
-    `stored` has the run's columns `blocked_reason` and `blocked_reasons`.
+    `stored` has the run's column `blocked_reasons`.
     """
     ordered = sort_reasons(reasons)
-    sentence = join_reasons(ordered) or None
-    if sentence != stored["blocked_reason"] or ordered != load_reasons(stored["blocked_reasons"]):
-        await conn.execute(_STORE_REASONS, run_id, sentence, ordered, stored["blocked_reasons"])
+    if ordered != load_reasons(stored["blocked_reasons"]):
+        await conn.execute(_STORE_REASONS, run_id, ordered, stored["blocked_reasons"])

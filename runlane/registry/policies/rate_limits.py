@@ -387,7 +387,7 @@ JOIN unnest($1::uuid[], $2::int[]) AS u (job_id, attempt) USING (job_id, attempt
 
 _WAITING_RUNS: Final = f"""
 SELECT h.id FROM job_histories h
-WHERE h.closed_at IS NULL AND h.blocked_reason IS NOT NULL AND h.workspace_id IN (
+WHERE h.closed_at IS NULL AND h.blocked_reasons <> '[]' AND h.workspace_id IN (
   SELECT d.workspace_id FROM dispatches d
   WHERE d.id = ANY($1::uuid[]) AND EXISTS (SELECT FROM rate_shares s WHERE s.workspace_id = d.workspace_id))
   AND {commands.is_scanning_sql("h")}

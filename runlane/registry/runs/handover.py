@@ -84,9 +84,7 @@ async def end_open_run(conn: Connection, run: LockedRun, audit: AuditContext) ->
     # As behind a pivot, these debts lapse if a rerun goes forward. A run that was compensating keeps its own.
     held = update(job_histories).where(query.any_of(job_histories.c.id, going_on))
     await query.execute(conn, held.values(held_undos=job_histories.c.owed_undos))
-    return replace(
-        await lock_run(conn, run.workspace_id, run.id), chain_cancel_request=run.chain_cancel_request
-    )
+    return await lock_run(conn, run.workspace_id, run.id)
 
 
 async def _lock_idle_tree(conn: Connection, workspace_id: UUID, run_id: UUID) -> list[UUID]:

@@ -29,7 +29,7 @@ from runlane.registry.lifecycle.waits import has_live_jobs
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane_sdk._engine.job_specs import RESULT_REUSED
 from runlane_sdk._engine.linked_runs import MIN_WAIT
-from runlane_sdk._engine.run_state import ChainState, LiveJobs, RunState, StopRequest
+from runlane_sdk._engine.run_state import ChainState, LiveJobs, RunState
 from runlane_sdk._engine.step_graph import (
     WORKFLOW_TOOLSET,
     Condition,
@@ -37,6 +37,7 @@ from runlane_sdk._engine.step_graph import (
     StepCounts,
     WorkflowTool,
 )
+from runlane_sdk._engine.stored_stops import StoredStop
 
 _EXECUTED_IN: Final = "CASE WHEN s.copied_from IS NULL THEN s.run_id ELSE s.copied_from END"
 """The run that has the jobs of the step `s`. Under row-level security, no index would serve `coalesce`."""
@@ -48,7 +49,7 @@ _CHAIN: Final = f"""jsonb_build_object(
   'repeat_step', h.definition -> 'repeat' -> 'step',
   'max_burst', coalesce(h.definition -> 'repeat' -> 'burst', '1'),
   'burst_length', h.burst_length,
-  'is_cancelled', h.chain_cancel_request IS NOT NULL,
+  'is_cancelled', (h.stop_request -> 'stops_chain' = 'true') IS TRUE,
   'is_expired', (h.expires_at <= clock_timestamp()) IS TRUE,
   'is_paused', EXISTS (
     SELECT FROM pauses p WHERE p.workspace_id = h.workspace_id AND p.run_id = h.id AND p.resumed_at IS NULL),
@@ -67,10 +68,10 @@ _CHAIN: Final = f"""jsonb_build_object(
 
 _RUN: Final = f"""
 SELECT h.id AS run_id, h.workspace_id, h.kind, h.status AS run_status, h.parent_id, h.chain_id,
-  h.is_queued, h.blocked_reason, h.blocked_reasons,
+  h.is_queued, h.blocked_reasons,
   h.attended_until - statement_timestamp() AS attendance_left,
   extract(epoch FROM h.expires_at - clock_timestamp())::float8 AS seconds_left,
-  h.failure IS NOT NULL AS has_timed_out, (h.cancel_request -> 'is_timeout')::boolean AS is_pending_timeout,
+  h.failure IS NOT NULL AS has_timed_out, h.stop_request,
   {is_paused_sql("h.workspace_id", "h.id", f"'{WORKFLOW_TOOLSET}'")} AS is_paused,
   CASE WHEN h.chain_id IS NOT NULL THEN {_CHAIN} END AS chain, h.earlier_runs,
   CASE WHEN h.successor_id IS NOT NULL THEN h.owed_undos || h.unknown_pivots END AS retained_steps,
@@ -190,13 +191,11 @@ async def lock_live_jobs(
 def _build_run(rows: Sequence[Record]) -> StoredRun:
     run = rows[0]
     step_rows = {row["step_id"]: row for row in rows if row["step_id"] is not None}
-    pending_stop = None
-    if run["is_pending_timeout"] is not None:
-        pending_stop = StopRequest.TIMEOUT if run["is_pending_timeout"] else StopRequest.CANCEL
+    stop = run["stop_request"]
     state = RunState(
         [query.to_row(row, Step) for row in step_rows.values()],
         counts={key: query.to_row(row, StepCounts) for key, row in step_rows.items() if row["is_over"]},
-        pending_stop=pending_stop,
+        pending_stop=StoredStop(**stop).pending if stop else None,
         has_timed_out=run["has_timed_out"],
         chain=ChainState(**run["chain"]) if run["chain"] else None,
         retained_steps=run["retained_steps"],

@@ -545,7 +545,7 @@ SELECT s.tool_id, t.toolset, t.enabled, t.timeout_s, t.parallelism, t.max_batch,
             ELSE (SELECT greatest(count(*), s.jobs_total)
                   FROM (SELECT FROM run_targets WHERE run_id = $1 LIMIT {LARGE_STEP + 1}) r)
        END AS expected_jobs,
-       w.allow_shared, h.blocked_reason, h.blocked_reasons, {is_optional_sql("s")} AS is_optional,
+       w.allow_shared, h.blocked_reasons, {is_optional_sql("s")} AS is_optional,
        ARRAY(SELECT DISTINCT d.task_queue FROM dispatches d
              WHERE d.run_id = s.run_id AND d.step_id = s.step_id AND d.workflow_id = $4
                AND d.closed_at IS NULL) AS queues,
@@ -585,7 +585,7 @@ WHERE jobs.id = u.id
 _IDS = "SELECT uuidv7() FROM generate_series(1, $1)"
 
 
-_READ_REASONS = "SELECT blocked_reason, blocked_reasons FROM job_histories WHERE id = $1"
+_READ_REASONS = "SELECT blocked_reasons FROM job_histories WHERE id = $1"
 
 
 async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResult:

@@ -17,6 +17,7 @@ from runlane_sdk._engine.linked_runs import CALLED_OFF
 from runlane_sdk._engine.refusals import build_conflict
 from runlane_sdk._engine.run_state import StopRequest
 from runlane_sdk._engine.step_graph import Condition, LooseEnds, StepStatus, WorkflowTool
+from runlane_sdk._engine.stored_stops import StoredStop
 from runlane_sdk._values.round_trip import store
 from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.handlers import WorkHandler
@@ -304,9 +305,7 @@ class InlineRun:
         """Its rerun."""
         self.next: InlineRun | None = None
         """The next run of its chain."""
-        self.pending_stop: Stop | None = None
-        self.chain_stop: Stop | None = None
-        self.cancellation: str | None = None
+        self.stop_request: StoredStop | None = None
         self.timeout: str | None = None
         """If it ran out of time, the sentence that says so."""
         self.is_held = False
@@ -323,6 +322,25 @@ class InlineRun:
         if timeout_s := self.program.definition.timeout_s:
             own_deadline = now + timedelta(seconds=timeout_s)
             self.deadline = min(own_deadline, self.deadline or own_deadline)
+
+    @property
+    def pending_stop(self) -> Stop | None:
+        if not (self.stop_request and self.stop_request.pending):
+            return None
+        if self.stop_request.pending is StopRequest.TIMEOUT:
+            return TIMEOUT
+        return Stop(reason=self.stop_request.audit["reason"])
+
+    @property
+    def chain_stop(self) -> Stop | None:
+        if not (self.stop_request and self.stop_request.stops_chain):
+            return None
+        return Stop(reason=self.stop_request.audit["reason"])
+
+    @property
+    def cancellation(self) -> str | None:
+        outcome = self.stop_request.outcome if self.stop_request else None
+        return None if outcome is None else outcome.value
 
     @property
     def is_open(self) -> bool:

@@ -14,6 +14,7 @@ from runlane_sdk._engine.cancellation import (
 from runlane_sdk._engine.refusals import build_conflict
 from runlane_sdk._engine.run_state import RunState
 from runlane_sdk._engine.step_graph import StepStatus, find_loose_ends
+from runlane_sdk._engine.stored_stops import update_stop
 from runlane_sdk.outcomes import CancelOutcome
 from runlane_sdk.testing._children import copy_child_outcomes, list_open_children
 from runlane_sdk.testing._jobs import copy_reports
@@ -49,16 +50,8 @@ def require_in_time(run: InlineRun, plan: CancelPlan) -> None:
 
 
 def apply_cancellation(store: RunStore, run: InlineRun, plan: CancelPlan, stop: Stop) -> None:
-    if plan.stops_chain:
-        run.chain_stop = run.chain_stop or stop
-    if plan.action is CancelAction.DEFER:
-        run.pending_stop = run.pending_stop or stop
-        run.cancellation = CancelOutcome.PENDING.value
-        return
-    if run.pending_stop:
-        run.pending_stop = None
-        run.cancellation = CancelOutcome.TOO_LATE.value if plan.action is CancelAction.REFUSE else None
-    if plan.action in (CancelAction.REFUSE, CancelAction.IGNORE):
+    run.stop_request = update_stop(run.stop_request, plan, stop.request, {"reason": stop.reason})
+    if plan.action in (CancelAction.DEFER, CancelAction.REFUSE, CancelAction.IGNORE):
         return
     if stop.reason:
         run.causes.append(stop.reason)
@@ -69,7 +62,6 @@ def apply_cancellation(store: RunStore, run: InlineRun, plan: CancelPlan, stop: 
         return
     # A test aborts only runs that have not begun, so `ABORT` finds no children.
     stop_steps(store, run, [StepStop(step.id) for step in run.steps.values() if step.is_open])
-    run.cancellation = None
     store.close_run(run, "cancelled", find_loose_ends(load_steps(run)))
 
 

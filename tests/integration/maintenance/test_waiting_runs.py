@@ -11,6 +11,7 @@ from runlane.maintenance import recovery, workflow_health
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.fleet import routing
+from runlane.registry.lifecycle.blocked_reasons import BlockCode, BlockedReason
 from runlane.registry.runs.advance import AdvanceRequest
 from runlane.settings import Settings
 from tests.support.api_harness import Caller
@@ -80,7 +81,8 @@ async def test_waiting_run_is_examined_only_while_its_workflow_is_missing(
 async def test_scan_waits_until_one_of_its_postponed_jobs_is_due(pool: Pool, workspace_id: UUID) -> None:
     await insert_pending_run(pool, workspace_id, jobs=2)
     postpone = """UPDATE jobs SET due_at = now() + interval '1 day';
-        UPDATE job_histories SET blocked_reason = 'blackout', owner = 'test', owner_started_at = now()"""
+        UPDATE job_histories SET owner = 'test', owner_started_at = now(),
+          blocked_reasons = '[{"code": "blackout", "step_id": "only", "text": "blackout"}]'"""
     async with supposing(pool, postpone) as conn:
         assert await recovery.find_waiting_runs(conn)
 
@@ -139,7 +141,10 @@ async def blocked_scan(idle_harness: RunHarness, caller: Caller) -> UUID:
     """A blocked scan, beside a run that awaits approval."""
     await start_waiting(replace(idle_harness, workspace_id=caller.workspace_id), APPROVAL)
     run_id = await insert_pending_run(idle_harness.pool, caller.workspace_id, jobs=1)
-    await idle_harness.pool.execute("UPDATE job_histories SET blocked_reason = 'x' WHERE id = $1", run_id)
+    reasons = [BlockedReason(BlockCode.OTHER, "", "x")]
+    await idle_harness.pool.execute(
+        "UPDATE job_histories SET blocked_reasons = $2 WHERE id = $1", run_id, reasons
+    )
     return run_id
 
 

@@ -346,7 +346,7 @@ async def test_source_is_named_with_the_error_of_its_sync(queue: QueueHarness) -
 
 async def block_runs(pool: Pool, code: BlockCode, text: str) -> None:
     reasons = [BlockedReason(code, "only", text)]
-    await pool.execute("UPDATE job_histories SET blocked_reason = $1, blocked_reasons = $2", text, reasons)
+    await pool.execute("UPDATE job_histories SET blocked_reasons = $1", reasons)
 
 
 async def test_scan_that_waits_for_a_disabled_tool_is_named(pool: Pool, workspace_id: UUID) -> None:

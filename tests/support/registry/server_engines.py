@@ -58,7 +58,8 @@ _FAILURES: dict[str, dict[str, Any]] = {
     "crash": {"reason": "timeout"},
 }
 _RUNS = """
-SELECT id, parent_id, chain_id, previous_id, trigger = 'repeat' AS is_next_run, input, cancellation,
+SELECT id, parent_id, chain_id, previous_id, trigger = 'repeat' AS is_next_run, input,
+  stop_request ->> 'outcome' AS cancellation,
   CASE WHEN closed_at IS NULL THEN 'running' ELSE status END AS status, failure IS NOT NULL AS has_timed_out,
   (SELECT jsonb_object_agg(step_id, status) FROM run_steps WHERE run_id = h.id) AS steps,
   owed_undos, held_undos, unknown_pivots

@@ -19,6 +19,7 @@ from runlane.local.lab.server import Lab
 from runlane.scanning.worker.worker import run_scan_worker
 from runlane.workspaces.api_keys import rotate_key
 from tests.support.api_keys import create_test_key, operator
+from tests.support.registry.blocked_runs import SELECT_REASON
 from tests.support.scanner.gateway_host import raises_status, raw_host
 from tests.support.scanner.worker_harness import WorkerHarness, run_core_services
 from tests.support.scanner.worker_host import claimed_host, dispatch, joined_host, post
@@ -82,7 +83,7 @@ async def test_network_targets_are_scanned_only_by_bound_workers(deployment: Wor
 
         async with deployment.scan_worker("open"):
             run_id = await begin()
-            await until(lambda: deployment.pool.fetchval("SELECT blocked_reason FROM job_histories"))
+            await until(lambda: deployment.pool.fetchval(SELECT_REASON))
             blocked = await why(run_id)
             async with bound_worker(deployment, key):
                 assert await deployment.wait_for_run(UUID(run_id)) == "completed"

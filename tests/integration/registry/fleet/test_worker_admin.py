@@ -14,6 +14,7 @@ from runlane.workspaces.api_keys import Permission
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.api_keys import operator
 from tests.support.cli import Terminal
+from tests.support.registry.blocked_runs import SELECT_REASON
 from tests.support.scanner.scan_host import enroll
 from tests.support.scanner.worker_harness import (
     WorkerHarness,
@@ -47,11 +48,7 @@ async def test_drained_worker_finishes_running_jobs_but_claims_none_until_undrai
         shown = (await http.get(f"/v1/workers/{worker_id}")).json()
         second = await live.start_run(2)  # Scans only the new target.
         assert await live.wait_for_run(first) == "completed"
-        await until(
-            lambda: is_true(
-                live.pool.fetchval("SELECT blocked_reason FROM job_histories WHERE id = $1", second)
-            )
-        )
+        await until(lambda: is_true(live.pool.fetchval(f"{SELECT_REASON} WHERE id = $1", second)))
         waiting = await live.statuses(second)
         undone = await http.post(f"/v1/workers/{worker_id}/undrain")
 
@@ -75,7 +72,7 @@ async def test_batch_queued_for_revoked_worker_runs_on_another(live: WorkerHarne
         await until(lambda: is_true(live.pool.fetchval("SELECT count(*) = 1 FROM dispatches")))
 
         await http.post(f"/v1/workers/{lost.worker_id}/revoke")
-        await until(lambda: is_true(live.pool.fetchval("SELECT blocked_reason FROM job_histories")))
+        await until(lambda: is_true(live.pool.fetchval(SELECT_REASON)))
         async with live.scan_worker():
             assert await live.wait_for_run(run_id) == "completed"
 

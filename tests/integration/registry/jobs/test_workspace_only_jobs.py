@@ -21,6 +21,7 @@ from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.registry.scans.plan import build_plan, draft_run
 from runlane_sdk import Scope
 from tests.support.factories import insert_target
+from tests.support.registry.blocked_runs import SELECT_REASON
 from tests.support.registry.run_changes import adopt_run
 from tests.support.scanner.scan_host import enroll
 
@@ -75,7 +76,7 @@ class RoutingHarness:
         return [item.task_queue for item in (await self.request_batches(run_id)).dispatches]
 
     async def blocked_reason(self) -> str | None:
-        reason: str | None = await self.pool.fetchval("SELECT blocked_reason FROM job_histories")
+        reason: str | None = await self.pool.fetchval(SELECT_REASON)
         return reason
 
     @property

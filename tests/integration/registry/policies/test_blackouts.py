@@ -18,6 +18,7 @@ from runlane.registry.policies.pauses import NewPause, create_pause, end_pause
 from runlane.registry.scan_jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane_sdk import Scope
 from tests.support.api_harness import ApiHarness, assert_problem
+from tests.support.registry.blocked_runs import SELECT_REASON
 from tests.support.registry.dispatched_run import OWNER, DispatchedRun, RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeResult, enroll
 from tests.support.waiting import until
@@ -62,7 +63,7 @@ async def test_window_defers_dispatched_jobs_until_deleted(pool: Pool, workspace
 
     assert (await host.claim(run.dispatches[0], "key", 10)).jobs == ()
     held = await request_batches(pool, workspace_id, run, 1_000_001)
-    reason = await pool.fetchval("SELECT blocked_reason FROM job_histories")
+    reason = await pool.fetchval(SELECT_REASON)
     async with pool.acquire() as conn:
         explanation = await explain_job(
             conn, workspace_id, await pool.fetchval("SELECT min(id::text)::uuid FROM jobs")
@@ -79,7 +80,7 @@ async def test_window_defers_dispatched_jobs_until_deleted(pool: Pool, workspace
     again = await request_batches(pool, workspace_id, run, 1_000_002)
 
     assert sum(batch.size for batch in again.dispatches) == 2
-    assert await pool.fetchval("SELECT blocked_reason FROM job_histories") is None
+    assert await pool.fetchval(SELECT_REASON) is None
     assert len((await host.claim(again.dispatches[0].dispatch_id, "other", 10)).jobs) > 0
 
 

@@ -20,6 +20,7 @@ from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_workspace
+from tests.support.registry.blocked_runs import SELECT_REASON
 from tests.support.registry.rate_limits import (
     claim_shares,
     create_batches,
@@ -302,7 +303,7 @@ async def test_dispatch_stops_until_shares_are_freed(pool: Pool, workspace_id: U
     await pool.execute("UPDATE dispatches SET closed_at = clock_timestamp()")
     blocked = (
         await request_batches(pool, run_id, 104),
-        await pool.fetchval("SELECT blocked_reason FROM job_histories"),
+        await pool.fetchval(SELECT_REASON),
     )
     await pool.execute("UPDATE job_attempts SET ended_at = clock_timestamp(), outcome = 'completed'")
     after = await request_batches(pool, run_id, 105)

@@ -210,7 +210,7 @@ async def test_cancel_of_a_run_cannot_be_aborted(pool: Pool, workspace_id: UUID)
 
 async def test_run_closes_after_the_last_chunk_of_its_cancelled_step(run_harness: RunHarness) -> None:
     run_id = await run_harness.start(graph(a=[], b=["a"]), count=7)
-    await run_harness.until("SELECT blocked_reason IS NOT NULL FROM job_histories")  # no worker
+    await run_harness.until("SELECT blocked_reasons <> '[]' FROM job_histories")  # no worker
     async with run_harness.pool.acquire() as conn, conn.transaction():
         done = await cancel_step(conn, StepIdentity(run_harness.workspace_id, run_id, "a"), AUDIT)
     await run_harness.relay()

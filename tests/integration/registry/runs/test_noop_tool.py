@@ -9,6 +9,7 @@ from runlane.db.connection import Pool
 from runlane.maintenance.built_in_tools import seed_tools
 from runlane.settings import Settings
 from tests.support.api_harness import Caller
+from tests.support.registry.blocked_runs import BLOCKED_REASON, SELECT_REASON
 from tests.support.registry.run_harness import RunHarness, graph
 
 pytestmark = pytest.mark.integration
@@ -50,5 +51,5 @@ async def test_open_run_dispatches_no_disabled_noop_job(run_harness: RunHarness)
     await seed_tools(run_harness.pool, enable_noop=False)
     await run_harness.relay()
 
-    await run_harness.until("SELECT blocked_reason = 'the tool noop is disabled' FROM job_histories")
+    await run_harness.until(f"{SELECT_REASON} WHERE {BLOCKED_REASON} = 'the tool noop is disabled'")
     assert await run_harness.value("SELECT count(*) FROM dispatches") == 0

@@ -15,6 +15,7 @@ from runlane.registry.policies.pauses import NewPause
 from runlane.registry.runs.cancel import cancel_job, cancel_step
 from runlane.registry.runs.rerun import rerun_job, rerun_run
 from runlane.registry.scan_jobs.claims import ClaimedJobRow
+from tests.support.registry.blocked_runs import BLOCKED_REASON, SELECT_REASON
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, enroll
 
@@ -125,7 +126,7 @@ async def test_paused_run_releases_jobs_uncharged_and_sleeps_until_resumed(
     await run_harness.relay()
 
     async with run_harness.host(completed):
-        await run_harness.until("SELECT blocked_reason = 'paused' FROM job_histories WHERE id = $1", run_id)
+        await run_harness.until(f"{SELECT_REASON} WHERE {BLOCKED_REASON} = 'paused' AND id = $1", run_id)
         await run_harness.until("SELECT bool_and(closed_at IS NOT NULL) FROM dispatches")
         await run_harness.until_timer(run_id)
         async with run_harness.pool.acquire() as conn, conn.transaction():

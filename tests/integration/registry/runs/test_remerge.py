@@ -137,8 +137,8 @@ async def test_remerge_ignores_the_open_run_limit_and_missing_secrets(
     await run_harness.pool.execute("DELETE FROM secrets")
     await run_harness.pool.execute("UPDATE workspaces SET max_open_runs = 1")
     await run_harness.pool.execute(
-        """INSERT INTO job_histories (workspace_id, name, definition, blocked_reason)
-           VALUES ($1, 'x', '{}', 'x')""",
+        """INSERT INTO job_histories (workspace_id, name, definition, blocked_reasons)
+           VALUES ($1, 'x', '{}', '[{"code": "other", "step_id": "", "text": "x"}]')""",
         run_harness.workspace_id,
     )
 

@@ -17,6 +17,7 @@ from runlane.registry.runs.service import RunOwner
 from runlane.registry.scan_jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.registry.scan_jobs.finalization import BatchEnding
 from runlane.registry.scan_jobs.staging import StagingResult, stage_results
+from tests.support.registry.blocked_runs import SELECT_REASON
 from tests.support.registry.run_changes import adopt_run
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
@@ -113,10 +114,10 @@ async def test_job_in_backoff_is_not_dispatched_early(idle_harness: RunHarness, 
 
 
 async def test_dispatch_does_not_wait_for_the_run_lock(idle_harness: RunHarness) -> None:
-    """A cancel locks the run and then its jobs. Dispatch locks jobs and then updates `blocked_reason`."""
+    """A cancel locks the run and then its jobs. Dispatch locks jobs and then updates `blocked_reasons`."""
     run_id = await idle_harness.begin(graph(a=[]), count=2)
     await adopt(idle_harness, run_id, FIRST)
-    reason = "SELECT blocked_reason FROM job_histories"
+    reason = SELECT_REASON
 
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         await conn.execute("SELECT FROM job_histories WHERE id = $1 FOR NO KEY UPDATE", run_id)

@@ -223,7 +223,9 @@ async def test_run_says_that_its_task_has_no_worker_and_survives_its_workflow(ru
     pause = {"run": "wait", "config": {"duration": "1s"}}
     async with lanes(runs.harness):
         run_id = await runs.start({"pause": pause, "a": echo("pause", value=7)})
-        blocked = "SELECT blocked_reason ~ 'steps.echo: No running worker' FROM job_histories WHERE id = $1"
+        blocked = (
+            "SELECT blocked_reasons::text ~ 'steps.echo: No running worker' FROM job_histories WHERE id = $1"
+        )
         await runs.harness.until(blocked, run_id)
         await runs.harness.handle(UUID(run_id)).terminate("test")
         await runs.post(f"runs/{run_id}/resume")

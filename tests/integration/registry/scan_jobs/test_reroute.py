@@ -13,6 +13,7 @@ from runlane.registry.fleet.presence import disconnect_if_gone, open_stream
 from runlane.registry.runs.cancel import cancel_run
 from runlane.settings import Settings
 from tests.support.factories import insert_network
+from tests.support.registry.blocked_runs import BLOCKED_REASON, SELECT_REASON
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.registry.run_driver import RunDriver
 from tests.support.registry.run_harness import RunHarness, graph
@@ -77,7 +78,7 @@ async def test_batch_moves_from_dead_shared_worker_to_workspace_worker(
     await run_harness.until("SELECT count(*) = 1 FROM dispatches WHERE task_queue = $1", SHARED)
 
     await disconnect(run_harness, shared)
-    await run_harness.until("SELECT blocked_reason LIKE 'no live worker%' FROM job_histories")
+    await run_harness.until(f"{SELECT_REASON} WHERE {BLOCKED_REASON} LIKE 'no live worker%'")
     async with serve(own, run_harness.temporal, lambda _step, _job: FakeResult()):
         await reconnect(run_harness, own)
         await run_harness.until(DONE)
@@ -101,9 +102,7 @@ async def test_batch_is_not_moved_to_shared_workers_without_opt_in(
 
     assert result.dispatches == []
     assert await pool.fetchval("SELECT bool_and(dispatch_id IS NOT NULL) FROM jobs")
-    assert await pool.fetchval("SELECT blocked_reason FROM job_histories") == (
-        "no live worker for the toolset probe"
-    )
+    assert await pool.fetchval(SELECT_REASON) == ("no live worker for the toolset probe")
 
 
 async def test_claimed_job_is_not_rerouted(pool: Pool, workspace_id: UUID, settings: Settings) -> None:
@@ -147,9 +146,7 @@ async def test_jobs_of_unserved_network_do_not_block_others(
     assert await pool.fetchval(
         "SELECT count(*) = 2 FROM jobs WHERE network_id IS NULL AND dispatch_id IS NOT NULL"
     )
-    assert await pool.fetchval("SELECT blocked_reason FROM job_histories") == (
-        "no live worker for the toolset probe in the network lab"
-    )
+    assert await pool.fetchval(SELECT_REASON) == ("no live worker for the toolset probe in the network lab")
 
 
 async def test_reroute_does_not_deadlock_with_cancel(

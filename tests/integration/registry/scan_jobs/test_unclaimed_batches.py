@@ -13,6 +13,7 @@ from runlane.registry.definitions.connectors import NewConnector, save_connector
 from runlane.registry.definitions.service import read_definition
 from runlane.scanning.protocol import BatchInput, BatchResult
 from runlane.scanning.tools.connectors import read_manifest
+from tests.support.registry.blocked_runs import BLOCKED_REASON, SELECT_REASON
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.manifests import ECHO
 from tests.support.scanner.scan_host import FakeResult, enroll
@@ -60,7 +61,7 @@ async def test_run_waits_until_its_connector_is_enabled(run_harness: RunHarness)
     async with run_harness.host(lambda _step, _job: FakeResult(), toolset="container"):
         run_id = await run_harness.start(definition)
         await run_harness.until(
-            "SELECT blocked_reason = $2 FROM job_histories WHERE id = $1",
+            f"{SELECT_REASON} WHERE {BLOCKED_REASON} = $2 AND id = $1",
             run_id,
             f"the tool {off.tool_id} is disabled",
         )
