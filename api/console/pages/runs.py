@@ -73,11 +73,11 @@ from runlane.registry.inspection.queries import Run, find_repeating_step, get_de
 from runlane.registry.inspection.timeline import Phase
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus
 from runlane.registry.runs.reuse import find_newer_run
-from runlane.registry.runs.run_states import load_state, load_steps
+from runlane.registry.runs.run_states import load_steps, read_stop_state
 from runlane.registry.scans.imports import get_import
 from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk._engine.cancellation import plan_cancellation
+from runlane_sdk._engine.cancellation import CancelAction, CancelPlan, plan_cancellation
 from runlane_sdk._engine.rerun_plans import plan_rerun
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
 from runlane_sdk._values.large_values import describe_references, find_references
@@ -353,17 +353,36 @@ async def _explain_waiting(context: Context, run: RunDetail) -> tuple[Notice, Ta
     return Notice(diagnosis.workflow_problem, "warn"), table
 
 
+def _describe_cancellation(run: RunDetail, plan: CancelPlan) -> str:
+    """Say what cancelling would do now. The request itself decides again."""
+    if plan.pivot:
+        return (
+            f"It is too late to cancel “{run.name}”, because its pivot {plan.pivot} has taken effect. "
+            "To stop it anyway, select an open step and cancel that."
+        )
+    if plan.action is CancelAction.DEFER:
+        text = (
+            f"Cancel “{run.name}”? Runlane first waits for the steps that have started: "
+            f"{', '.join(plan.finishing)}. If they succeed, it may be too late, and the run then goes on."
+        )
+    elif plan.action is CancelAction.REFUSE:
+        text = f"It is too late to cancel this run of “{run.name}”."
+    else:
+        jobs = plural(_count_unfinished(run), "unfinished job")
+        text = f"Cancel “{run.name}” and its {jobs}? This cannot be undone."
+        if plan.finishing:
+            text += f" These steps first finish what they have started: {', '.join(plan.finishing)}."
+    if plan.stops_chain:
+        text += " Cancelling keeps the workflow from repeating after this run."
+    if plan.clean_up:
+        text += f" The run ends after its clean-up steps: {', '.join(plan.clean_up)}. Select one to stop it."
+    return text
+
+
 @action("/runs/{run_id:uuid}/cancel", Permission.RUNS_WRITE, "Cancel run", "danger")
 async def cancel_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
-    count = _count_unfinished(run)
-    text = f"Cancel “{run.name}” and its {plural(count, 'unfinished job')}? This cannot be undone."
-    plan = plan_cancellation(await load_state(context.access.conn, run.id))
-    if plan.pivot:
-        text = f"It is too late to cancel “{run.name}”, because its pivot {plan.pivot} has taken effect."
-        text += " To stop it anyway, select an open step and cancel that."
-    elif plan.clean_up:
-        text += f" The run ends after its clean-up steps: {', '.join(plan.clean_up)}. Select one to stop it."
+    text = _describe_cancellation(run, plan_cancellation(await read_stop_state(context.access.conn, run.id)))
 
     async def submit(body: ReasonRequest) -> Done:
         result = await rest.cancel_run(context.access, run_id, body)
@@ -372,7 +391,7 @@ async def cancel_run(context: Context, run_id: UUID) -> Form:
             message = "Cancellation requested. It may be too late if the running tasks succeed."
         return Done(f"{message} {result.continues or ''}".rstrip())
 
-    return Form(text, submit, count=count)
+    return Form(text, submit, count=_count_unfinished(run))
 
 
 @action("/runs/{run_id:uuid}/pause", Permission.RUNS_WRITE, "Pause", "secondary")

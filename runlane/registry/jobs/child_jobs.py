@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The jobs of child steps. Each is in progress while its child run is open, and then copies its outcome.
 
-As with tasks, copying compares two tables and keeps no cursor, so a lost nudge loses no outcome. All
-functions expect the parent to be locked. `runs.children` starts the children.
+As with tasks, copying compares two tables and keeps no cursor, so a lost nudge loses no outcome. Functions
+that write expect the parent to be locked. `runs.children` starts the children.
 
 Source: `docs/concepts/workflows.md`, "Children".
 """
@@ -55,6 +55,14 @@ FROM jobs j, LATERAL (
   ORDER BY id DESC LIMIT 1) c
 WHERE {_IN_STEP} AND j.status = {IN_PROGRESS} AND c.closed_at IS NOT NULL
 ORDER BY j.id FOR UPDATE OF j
+"""
+
+# Index: job_histories_children.
+_AWAITED: Final = f"""
+SELECT c.id FROM jobs j, LATERAL (
+  SELECT id FROM job_histories WHERE parent_id = j.run_id AND parent_job_id = j.id AND {IS_LAST}
+  ORDER BY id DESC LIMIT 1) c
+WHERE {_IN_STEP} AND j.status = {IN_PROGRESS}
 """
 
 # This reads all runs of the child's chain, and those that they repeat. `is_last` marks the last iteration.
@@ -147,6 +155,11 @@ async def count_live_jobs(conn: Connection, run_id: UUID, step_id: str) -> tuple
     """Return how many of a step's children have started without being copied, and how many have yet to."""
     ((started, pending),) = await conn.fetch(_COUNT_LIVE, run_id, step_id)
     return started, pending
+
+
+async def list_awaited_children(conn: Connection, run_id: UUID, step_id: str) -> list[UUID]:
+    """Return the last run of each child that has started without being copied."""
+    return [child_id for (child_id,) in await conn.fetch(_AWAITED, run_id, step_id)]
 
 
 async def lock_unstarted_jobs(conn: Connection, run_id: UUID, step_id: str) -> list[UUID]:

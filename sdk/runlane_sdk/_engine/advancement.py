@@ -3,7 +3,7 @@
 An engine repeats three things until a plan says that it is the last:
 
 1. It brings jobs up to date with their tasks, and with the timers and children of `list_waits`.
-2. It loads the `RunState`.
+2. It loads the `RunState`, which must be a `StopState` while a request to stop is pending.
 3. It applies `plan_advance`, and creates the jobs of the steps that have started.
 
 Source: `docs/concepts/workflows.md`, "Advancing a run".
@@ -21,7 +21,7 @@ from runlane_sdk._engine.cancellation import (
     plan_cancellation,
     plan_withdrawal,
 )
-from runlane_sdk._engine.run_state import ChainState, RunState, decide_run_end
+from runlane_sdk._engine.run_state import ChainState, RunState, StopState, decide_run_end
 from runlane_sdk._engine.start_conditions import ready_steps, unreachable_steps
 from runlane_sdk._engine.step_graph import (
     LooseEnds,
@@ -93,6 +93,8 @@ def plan_advance(run: RunState) -> AdvancePlan:
     if (ended or skipped) and _needs_new_facts(run):
         return plan
     if run.pending_stop:
+        if not isinstance(run, StopState):
+            raise TypeError("A run with a pending request to stop must be loaded as a StopState.")
         cancellation = plan_cancellation(run, run.pending_stop)
         if cancellation.action is not CancelAction.DEFER:
             return replace(plan, cancellation=cancellation)

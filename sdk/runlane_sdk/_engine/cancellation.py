@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Final
 
-from runlane_sdk._engine.run_state import LiveJobs, RunState, StopRequest, decide_run_end
+from runlane_sdk._engine.run_state import LiveJobs, RunState, StopRequest, StopState, decide_run_end
 from runlane_sdk._engine.start_conditions import ready_steps, unreachable_steps
 from runlane_sdk._engine.step_graph import (
     RunVerb,
@@ -83,7 +83,7 @@ class _Progress:
     """Whether a descendant is failing, so that the step which has called it may be about to fail."""
 
 
-def plan_cancellation(run: RunState, request: StopRequest = StopRequest.CANCEL) -> CancelPlan:
+def plan_cancellation(run: StopState, request: StopRequest = StopRequest.CANCEL) -> CancelPlan:
     """Decide whether a run can still be stopped, which steps that stops, and which it spares.
 
     If it is too late for a run that may repeat, a cancellation stops its chain instead. The run then
@@ -153,7 +153,7 @@ def spares_started(run: RunState, step: Step) -> bool:
     return has_undo or (is_saga(run.steps) and not step.is_clean_up)
 
 
-def _measure_progress(run: RunState) -> _Progress:
+def _measure_progress(run: StopState) -> _Progress:
     progress = _Progress(passed_pivots={s.step_id for s in run.steps if s.is_pivot and s.has_results})
     has_saga = is_saga(run.steps)
     for step in list_stoppable(run):
@@ -170,7 +170,7 @@ def _measure_progress(run: RunState) -> _Progress:
     return progress
 
 
-def _add_child(progress: _Progress, step_id: str, child: RunState) -> None:
+def _add_child(progress: _Progress, step_id: str, child: StopState) -> None:
     """Count a child that can be stopped like a task that has not started, and any other like one that has.
 
     A child that may repeat can always be stopped, even past a pivot, because its chain can. It completes its

@@ -1,15 +1,16 @@
 """The one value from which every decision about a run is made.
 
 An engine, which is the server or the test fixture, loads a `RunState` while the run is locked. It passes that
-to `plan_advance` or `plan_cancellation`, and applies the plan as it is. The value holds no jobs, only their
-numbers, so its size does not depend on that of a fan-out.
+to `plan_advance`, or a `StopState` to `plan_cancellation`, and applies the plan as it is. The value holds no
+jobs, only their numbers, so its size does not depend on that of a fan-out.
 
 Source: `docs/concepts/workflows.md`.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
+from typing import Self
 
 from runlane_sdk._engine.step_graph import (
     LooseEnds,
@@ -71,8 +72,8 @@ class ChainState:
 class RunState:
     """All that a decision about a run needs to know.
 
-    Three fields are costly, because loading them locks or searches many rows. Their descriptions say when an
-    engine must load them.
+    Two fields are costly, because loading them locks or searches many rows. Their descriptions say when an
+    engine must load them. A request to stop needs more: see `StopState`.
     """
 
     steps: Sequence[Step]
@@ -88,8 +89,6 @@ class RunState:
     """Whether scan workers may still hold batches of it, so that it cannot end."""
     live_jobs: Mapping[str, LiveJobs] = field(default_factory=dict)
     """For the running steps of `list_stoppable`. Loaded before anything is stopped. See `is_stopping`."""
-    children: Mapping[str, Sequence["RunState"]] = field(default_factory=dict)
-    """The open child runs of each step. Loaded for a request to stop, whether it is new or pending."""
     lacks_exposures: bool = False
     """Whether hosts that it has scanned still wait to be matched. Loaded if `reads_exposures` says so."""
     retained_steps: Sequence[str] | None = None
@@ -118,10 +117,30 @@ class RunState:
     def has_open_steps(self) -> bool:
         return any(step.is_open for step in self.steps)
 
-    def with_steps(self, changed: Iterable[Step]) -> "RunState":
+    def with_steps(self, changed: Iterable[Step]) -> Self:
         """Return a copy that has these versions of its steps."""
         by_id = {step.step_id: step for step in changed}
         return replace(self, steps=[by_id.get(step.step_id, step) for step in self.steps])
+
+
+@dataclass(frozen=True, slots=True)
+class StopState(RunState):
+    """All that a request to stop needs to know, whether it is new or pending.
+
+    Neither field has a default, because a run without them would look as if nothing had started.
+    """
+
+    live_jobs: Mapping[str, LiveJobs] = field(kw_only=True)
+    """For the running steps of `list_stoppable`."""
+    children: Mapping[str, Sequence["StopState"]] = field(kw_only=True)
+    """The child runs for which each of those steps is waiting."""
+
+    @classmethod
+    def of(
+        cls, run: RunState, live_jobs: Mapping[str, LiveJobs], children: Mapping[str, Sequence["StopState"]]
+    ) -> Self:
+        values = {each.name: getattr(run, each.name) for each in fields(RunState)}
+        return cls(**values | {"live_jobs": live_jobs, "children": children})
 
 
 def has_failed(step: Step, *, has_timed_out: bool) -> bool:

@@ -16,7 +16,13 @@ from runlane_sdk.testing._jobs import admit_jobs, copy_reports
 from runlane_sdk.testing._runs import InlineRun, Outcome, Program, Stop
 from runlane_sdk.testing._starts import restart_chain
 from runlane_sdk.testing._states import load_state, load_steps
-from runlane_sdk.testing._stops import apply_cancellation, cancel_children, load_work, stop_run, stop_steps
+from runlane_sdk.testing._stops import (
+    apply_cancellation,
+    cancel_children,
+    load_stop_state,
+    stop_run,
+    stop_steps,
+)
 from runlane_sdk.testing._store import RunStore
 from runlane_sdk.testing._waits import check_timer
 
@@ -31,7 +37,7 @@ def advance_run(store: RunStore, run: InlineRun) -> None:
             if step.status is StepStatus.RUNNING:
                 copy_reports(run, step)
         state = _check_waits(store, run)
-        plan = plan_advance(load_work(store, run) if run.pending_stop else state)
+        plan = plan_advance(load_stop_state(store, run) if run.pending_stop else state)
         _apply_plan(store, run, plan)
         # A step can be over as soon as it has its jobs.
         if plan.is_last and not plan.started:

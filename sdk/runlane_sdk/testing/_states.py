@@ -11,7 +11,6 @@ from runlane_sdk.testing._runs import InlineRun, InlineStep, Job, JobStatus, Out
 
 
 def load_state(run: InlineRun, now: datetime) -> RunState:
-    """Return a run's state without its `children`."""
     running = [step for step in run.steps.values() if step.status is StepStatus.RUNNING]
     return RunState(
         load_steps(run),

@@ -1,7 +1,6 @@
 """Applies the plans of `runlane_sdk._engine.cancellation` to a test's runs."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from runlane_sdk._engine.cancellation import (
     CancelAction,
@@ -12,7 +11,7 @@ from runlane_sdk._engine.cancellation import (
     plan_step_cancellation,
 )
 from runlane_sdk._engine.refusals import build_conflict
-from runlane_sdk._engine.run_state import RunState
+from runlane_sdk._engine.run_state import StopState
 from runlane_sdk._engine.step_graph import StepStatus, find_loose_ends
 from runlane_sdk._engine.stored_stops import update_stop
 from runlane_sdk.outcomes import CancelOutcome
@@ -23,15 +22,16 @@ from runlane_sdk.testing._states import load_state, load_steps
 from runlane_sdk.testing._store import RunStore
 
 
-def load_work(store: RunStore, run: InlineRun) -> RunState:
-    """Return a run's state with its `children`, as a request to stop needs it."""
+def load_stop_state(store: RunStore, run: InlineRun) -> StopState:
     state = load_state(run, store.world.now)
     children = {}
     for step_id in (step.step_id for step in list_stoppable(state) if step.is_child):
         step = run.steps[step_id]
         copy_child_outcomes(run, step)
-        children[step_id] = [load_work(store, child) for child in list_open_children(step)]
-    return replace(load_state(run, store.world.now), children=children) if children else state
+        children[step_id] = [load_stop_state(store, child) for child in list_open_children(step)]
+    if children:
+        state = load_state(run, store.world.now)
+    return StopState.of(state, state.live_jobs, children)
 
 
 def stop_run(store: RunStore, run: InlineRun, stop: Stop) -> CancelPlan:
@@ -39,7 +39,7 @@ def stop_run(store: RunStore, run: InlineRun, stop: Stop) -> CancelPlan:
     if run.status == "cancelled":
         return CancelPlan(CancelAction.END_RUN, CancelOutcome.CANCELLED)
     run.require_open()
-    plan = plan_cancellation(load_work(store, run), stop.request)
+    plan = plan_cancellation(load_stop_state(store, run), stop.request)
     apply_cancellation(store, run, plan, stop)
     return plan
 

@@ -1,8 +1,10 @@
 """Short ways to write the steps of a `RunState`."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from runlane_sdk._engine.run_state import StopState
 from runlane_sdk._engine.step_graph import Condition, Step, StepStatus
 
 
@@ -24,3 +26,8 @@ def child_step(step_id: str, *needs: str, **changes: Any) -> Step:
 def undo(step_id: str, status: StepStatus = StepStatus.WAITING, **changes: Any) -> Step:
     """Build the step `undo_<step_id>`."""
     return task(f"undo_{step_id}", step_id, status=status, condition=Condition.UNDO, **changes)
+
+
+def stop_state(steps: Sequence[Step], **fields: Any) -> StopState:
+    """Build a run that has no live jobs and no children, unless `fields` has them."""
+    return StopState(steps, **{"live_jobs": {}, "children": {}, **fields})

@@ -9,7 +9,7 @@ from runlane_sdk._engine.advancement import NextRun, RunEnd, list_waits, plan_ad
 from runlane_sdk._engine.cancellation import CancelAction, StepStop
 from runlane_sdk._engine.run_state import ChainState, LiveJobs, RunState, StopRequest
 from runlane_sdk._engine.step_graph import LooseEnds, RunVerb, Step, StepCounts, StepStatus
-from tests.support.registry.step_graphs import child_step, done, task, undo
+from tests.support.registry.step_graphs import child_step, done, stop_state, task, undo
 
 WAITING = StepStatus.WAITING
 RUNNING = StepStatus.RUNNING
@@ -97,9 +97,14 @@ def test_plan_that_withdraws_steps_starts_none() -> None:
     assert not plan.started
 
 
+def test_pending_request_is_not_decided_without_the_live_jobs_and_children() -> None:
+    with pytest.raises(TypeError, match="StopState"):
+        plan_advance(RunState([task("ship", is_pivot=True)], pending_stop=StopRequest.CANCEL))
+
+
 def test_pending_timeout_holds_other_steps_back_until_it_is_decided() -> None:
     steps = [task("ship", is_pivot=True), task("other", status=WAITING)]
-    run = RunState(steps, pending_stop=StopRequest.TIMEOUT, live_jobs={"ship": LiveJobs(started=1)})
+    run = stop_state(steps, pending_stop=StopRequest.TIMEOUT, live_jobs={"ship": LiveJobs(started=1)})
 
     undecided = plan_advance(run)
     decided = plan_advance(replace(run, live_jobs={"ship": LiveJobs(unstarted=1)})).cancellation

@@ -16,9 +16,9 @@ from runlane_sdk._engine.cancellation import (
     plan_step_cancellation,
     plan_withdrawal,
 )
-from runlane_sdk._engine.run_state import ChainState, LiveJobs, RunState, StopRequest, decide_run_end
+from runlane_sdk._engine.run_state import ChainState, LiveJobs, StopRequest, StopState, decide_run_end
 from runlane_sdk._engine.step_graph import Condition, RunVerb, Step, StepStatus
-from tests.support.registry.step_graphs import child_step, done, task, undo
+from tests.support.registry.step_graphs import child_step, done, stop_state, task, undo
 
 WAITING = StepStatus.WAITING
 FAILED = StepStatus.FAILED
@@ -45,15 +45,15 @@ def refuse(**details: Any) -> CancelPlan:
 
 
 END_RUN = CancelPlan(CancelAction.END_RUN, CancelOutcome.CANCELLED)
-PAST_PIVOT = RunState([*CHARGED, SHIPPED, task("mail", "ship")], live_jobs={"mail": UNSTARTED})
-IN_PIVOT = RunState([*CHARGED, SHIPPING], live_jobs={"ship": STARTED})
-IN_LAST_STEP = RunState([*CHARGED, task("mail", "charge")], live_jobs={"mail": STARTED})
-STOPPABLE = RunState([task("work")])
+PAST_PIVOT = stop_state([*CHARGED, SHIPPED, task("mail", "ship")], live_jobs={"mail": UNSTARTED})
+IN_PIVOT = stop_state([*CHARGED, SHIPPING], live_jobs={"ship": STARTED})
+IN_LAST_STEP = stop_state([*CHARGED, task("mail", "charge")], live_jobs={"mail": STARTED})
+STOPPABLE = stop_state([task("work")])
 
 
 def test_plain_run_ends_at_once() -> None:
     assert plan_cancellation(STOPPABLE) == END_RUN
-    assert plan_cancellation(RunState([done("work")])) == END_RUN
+    assert plan_cancellation(stop_state([done("work")])) == END_RUN
 
 
 def test_force_ignores_a_pivot() -> None:
@@ -69,7 +69,7 @@ def test_completed_pivot_makes_it_too_late(request_: StopRequest) -> None:
 
 @pytest.mark.parametrize("live", [STARTED, RETRYING, LiveJobs(started=1, unstarted=1)])
 def test_pivot_that_may_take_effect_defers_the_decision(live: LiveJobs) -> None:
-    run = RunState([*CHARGED, SHIPPING, task("mail", "ship", status=WAITING)], live_jobs={"ship": live})
+    run = stop_state([*CHARGED, SHIPPING, task("mail", "ship", status=WAITING)], live_jobs={"ship": live})
 
     assert plan_cancellation(run) == defer("ship")
 
@@ -97,14 +97,14 @@ def test_fan_out_that_still_lacks_jobs_is_not_finishing() -> None:
 
 
 def test_pending_request_is_too_late_once_the_last_step_has_completed() -> None:
-    run = RunState([done("work")], pending_stop=StopRequest.CANCEL)
+    run = stop_state([done("work")], pending_stop=StopRequest.CANCEL)
 
     assert plan_cancellation(run) == refuse(clean_up=[])
 
 
 def test_failing_saga_lets_its_started_steps_end_as_they_would_have() -> None:
     steps = [task("card", status=FAILED), task("seat"), undo("seat"), task("meal"), undo("meal")]
-    run = RunState(steps, live_jobs={"seat": STARTED, "meal": UNSTARTED})
+    run = stop_state(steps, live_jobs={"seat": STARTED, "meal": UNSTARTED})
 
     assert plan_cancellation(run) == stop_steps(StepStop("meal"), finishing=["seat"], clean_up=["undo_seat"])
 
@@ -114,14 +114,14 @@ def test_pivot_holds_the_undo_of_a_step_that_will_complete(is_cancelling: bool, 
     steps = [done("ship", is_pivot=True), task("card", status=FAILED)]
     steps += [task("seat", is_cancelling=is_cancelling), undo("seat")]
 
-    plan = plan_cancellation(RunState(steps, live_jobs={"seat": STARTED}))
+    plan = plan_cancellation(stop_state(steps, live_jobs={"seat": STARTED}))
 
     assert plan == stop_steps(finishing=["seat"], clean_up=clean_up)
 
 
 def test_timeout_keeps_a_run_open_so_that_it_fails() -> None:
     alert = task("alert", "work", status=WAITING, condition=Condition.FAILURE)
-    run = RunState([task("work"), alert])
+    run = stop_state([task("work"), alert])
 
     assert plan_cancellation(STOPPABLE, StopRequest.TIMEOUT) == stop_steps(StepStop("work"), times_out=True)
     assert plan_cancellation(run, StopRequest.TIMEOUT).clean_up == ["alert"]
@@ -130,7 +130,7 @@ def test_timeout_keeps_a_run_open_so_that_it_fails() -> None:
 
 def test_run_that_has_timed_out_is_not_stopped_again() -> None:
     alert = task("alert", "work", status=WAITING, condition=Condition.FAILURE)
-    run = RunState([task("work", status=StepStatus.CANCELLED)], has_timed_out=True)
+    run = stop_state([task("work", status=StepStatus.CANCELLED)], has_timed_out=True)
 
     assert plan_cancellation(run) == stop_steps()
     assert plan_cancellation(replace(run, steps=[*run.steps, alert])).clean_up == ["alert"]
@@ -163,16 +163,16 @@ def test_chain_that_can_be_stopped_in_time_needs_no_mark() -> None:
 
 
 def test_run_that_only_waits_for_its_next_run_is_not_cancelled() -> None:
-    run = RunState([done("work")], chain=ChainState("work", has_next_input=True))
+    run = stop_state([done("work")], chain=ChainState("work", has_next_input=True))
 
     assert plan_cancellation(run) == CancelPlan(
         CancelAction.REFUSE, CancelOutcome.CANCELLED, stops_chain=True, clean_up=[]
     )
 
 
-def build_parent(child: RunState, *others: Step) -> RunState:
+def build_parent(child: StopState, *others: Step) -> StopState:
     steps = [*CHARGED, child_step("call", "charge"), *others]
-    return RunState(steps, live_jobs={"call": STARTED}, children={"call": [child]})
+    return stop_state(steps, live_jobs={"call": STARTED}, children={"call": [child]})
 
 
 CALL_STOP = StepStop("call", awaits_started=True)
@@ -189,7 +189,7 @@ CALL_STOP = StepStop("call", awaits_started=True)
         (build_parent(IN_PIVOT), defer("call")),
     ],
 )
-def test_child_decides_for_its_parent(child: RunState, expected: CancelPlan) -> None:
+def test_child_decides_for_its_parent(child: StopState, expected: CancelPlan) -> None:
     assert plan_cancellation(build_parent(child, task("mail", "call", status=WAITING))) == replace(
         expected, stops=expected.stops and [CALL_STOP, StepStop("mail")]
     )
@@ -210,14 +210,14 @@ def test_parent_of_a_repeating_child_is_cancelled_past_that_childs_pivot() -> No
 
 
 def test_parent_that_is_no_saga_still_waits_for_its_child() -> None:
-    parent = RunState([child_step("call")], live_jobs={"call": STARTED}, children={"call": [IN_LAST_STEP]})
+    parent = stop_state([child_step("call")], live_jobs={"call": STARTED}, children={"call": [IN_LAST_STEP]})
 
     assert plan_cancellation(parent) == stop_steps(CALL_STOP, finishing=["call"])
     assert plan_cancellation(replace(parent, children={"call": [IN_PIVOT]})) == defer("call")
 
 
 @pytest.mark.parametrize("child", [PAST_PIVOT, IN_PIVOT])
-def test_failing_parent_promises_no_undo_that_its_childs_pivot_will_hold(child: RunState) -> None:
+def test_failing_parent_promises_no_undo_that_its_childs_pivot_will_hold(child: StopState) -> None:
     plan = plan_cancellation(build_parent(child, task("card", status=FAILED)))
 
     assert plan == stop_steps(finishing=["call"])
@@ -236,7 +236,7 @@ def test_failing_parent_promises_no_undo_that_its_childs_pivot_will_hold(child: 
     ],
 )
 def test_started_jobs_finish_only_where_their_outcome_matters(steps: list[Step], is_spared: bool) -> None:
-    run = RunState(steps, live_jobs={"a": STARTED})
+    run = stop_state(steps, live_jobs={"a": STARTED})
 
     assert plan_step_cancellation(run, ["a"]) == [StepStop("a", awaits_started=is_spared)]
     assert plan_step_cancellation(replace(run, live_jobs={"a": RETRYING}), ["a"]) == [StepStop("a")]
@@ -247,7 +247,7 @@ def test_steps_that_expect_more_hosts_are_cancelled_with_their_source() -> None:
     web = Step("web", "web", StepStatus.RUNNING, ("ports",), is_flowing=True)
     checks = Step("checks", "checks", StepStatus.RUNNING, ("web",), is_flowing=True)
     ended = replace(web, step_id="ended", status=StepStatus.CANCELLED)
-    run = RunState([ports, web, checks, ended, Step("later", "web", WAITING, ("ports",))])
+    run = stop_state([ports, web, checks, ended, Step("later", "web", WAITING, ("ports",))])
     stops = [StepStop("ports"), StepStop("web"), StepStop("checks")]
 
     assert plan_step_cancellation(run, ["ports"]) == stops
@@ -269,7 +269,7 @@ def test_steps_that_expect_more_hosts_are_cancelled_with_their_source() -> None:
 def test_failed_saga_withdraws_what_has_not_all_started(
     step: Step, live: LiveJobs, expected: list[StepStop]
 ) -> None:
-    run = RunState([*CHARGED, task("card", status=FAILED), step], live_jobs={"a": live})
+    run = stop_state([*CHARGED, task("card", status=FAILED), step], live_jobs={"a": live})
 
     assert plan_withdrawal(run) == expected
 
@@ -279,24 +279,26 @@ def test_live_jobs_are_needed_only_by_a_run_that_may_stop() -> None:
     unlock = task("unlock", condition=Condition.ALWAYS)
 
     assert not is_stopping(IN_LAST_STEP)
-    assert not is_stopping(RunState([failed, task("work")]))
+    assert not is_stopping(stop_state([failed, task("work")]))
     assert is_stopping(replace(IN_LAST_STEP, pending_stop=StopRequest.TIMEOUT))
-    assert is_stopping(RunState([*IN_LAST_STEP.steps, failed]))
-    assert list_stoppable(RunState([task("work"), child_step("call")])) == [child_step("call")]
-    assert list_stoppable(RunState([*CHARGED, task("work"), unlock])) == [task("work")]
+    assert is_stopping(stop_state([*IN_LAST_STEP.steps, failed]))
+    assert list_stoppable(stop_state([task("work"), child_step("call")])) == [child_step("call")]
+    assert list_stoppable(stop_state([*CHARGED, task("work"), unlock])) == [task("work")]
 
 
 def test_clean_up_is_expected_to_need_its_own_undo() -> None:
     unlock = task("unlock", "work", status=WAITING, condition=Condition.ALWAYS, tolerance="1")
 
-    plan = plan_cancellation(RunState([task("work"), unlock, undo("unlock")], live_jobs={"work": UNSTARTED}))
+    plan = plan_cancellation(
+        stop_state([task("work"), unlock, undo("unlock")], live_jobs={"work": UNSTARTED})
+    )
 
     assert plan.clean_up == ["unlock", "undo_unlock"]
 
 
 REFUSED_SHIPPING = replace(SHIPPING, status=FAILED)
-REFUNDING = RunState([done("charge"), undo("charge", StepStatus.RUNNING), REFUSED_SHIPPING])
-ALERTING = RunState([task("a", status=FAILED), task("alert", "a", condition=Condition.FAILURE)])
+REFUNDING = stop_state([done("charge"), undo("charge", StepStatus.RUNNING), REFUSED_SHIPPING])
+ALERTING = stop_state([task("a", status=FAILED), task("alert", "a", condition=Condition.FAILURE)])
 
 
 @pytest.mark.parametrize(
@@ -306,8 +308,8 @@ ALERTING = RunState([task("a", status=FAILED), task("alert", "a", condition=Cond
         (replace(REFUNDING, steps=[*REFUNDING.steps, task("mail")], live_jobs={"mail": STARTED}), True),
         (ALERTING, True),
         (replace(IN_PIVOT, live_jobs={"ship": LiveJobs()}), True),
-        (RunState([child_step("call")], live_jobs={"call": LiveJobs()}), True),
-        (RunState([task("ship", is_pivot=True, is_admitted=False)], live_jobs={"ship": LiveJobs()}), False),
+        (stop_state([child_step("call")], live_jobs={"call": LiveJobs()}), True),
+        (stop_state([task("ship", is_pivot=True, is_admitted=False)], live_jobs={"ship": LiveJobs()}), False),
         (replace(IN_PIVOT, live_jobs={"ship": UNSTARTED}), False),
         (build_parent(REFUNDING), True),
         (replace(ALERTING, steps=[*ALERTING.steps, task("other_branch")]), False),
@@ -315,7 +317,7 @@ ALERTING = RunState([task("a", status=FAILED), task("alert", "a", condition=Cond
     ],
 )
 def test_pending_request_waits_for_a_failed_child_that_only_cleans_up(
-    child: RunState, is_awaited: bool
+    child: StopState, is_awaited: bool
 ) -> None:
     parent = replace(build_parent(child), children={"call": [child, STOPPABLE]})
 
@@ -325,13 +327,13 @@ def test_pending_request_waits_for_a_failed_child_that_only_cleans_up(
 
 
 def test_pivot_that_has_no_jobs_yet_can_be_stopped() -> None:
-    assert plan_cancellation(RunState([*CHARGED, replace(SHIPPING, is_admitted=False)])).stops == [
+    assert plan_cancellation(stop_state([*CHARGED, replace(SHIPPING, is_admitted=False)])).stops == [
         StepStop("ship")
     ]
 
 
 def test_step_that_finishes_its_jobs_still_passes_on_their_hosts() -> None:
-    run = RunState([*CHARGED, task("a"), task("b", "a", is_flowing=True)], live_jobs={"a": STARTED})
+    run = stop_state([*CHARGED, task("a"), task("b", "a", is_flowing=True)], live_jobs={"a": STARTED})
 
     assert plan_step_cancellation(run, ["a"]) == [StepStop("a", awaits_started=True)]
 
@@ -339,5 +341,5 @@ def test_step_that_finishes_its_jobs_still_passes_on_their_hosts() -> None:
 def test_cancelled_run_fails_if_the_outcome_of_its_pivot_is_unknown() -> None:
     ship = task("ship", status=StepStatus.CANCELLED, is_pivot=True)
 
-    assert decide_run_end(RunState([ship])) is RunVerb.CANCEL
-    assert decide_run_end(RunState([replace(ship, has_unknown_outcome=True)])) is RunVerb.FAIL
+    assert decide_run_end(stop_state([ship])) is RunVerb.CANCEL
+    assert decide_run_end(stop_state([replace(ship, has_unknown_outcome=True)])) is RunVerb.FAIL

@@ -22,6 +22,7 @@ from runlane_sdk._engine.step_graph import (
     order_by_needs,
     tolerated_failures,
 )
+from tests.support.registry.step_graphs import stop_state
 
 W, R, C, F, S = (
     StepStatus.WAITING,
@@ -136,7 +137,7 @@ def test_run_with_only_clean_up_left_cannot_be_kept_from_completing(
 ) -> None:
     deploy, unlock = chain(status, R)
 
-    plan = plan_cancellation(RunState([deploy, replace(unlock, condition=Condition.ALWAYS)]))
+    plan = plan_cancellation(stop_state([deploy, replace(unlock, condition=Condition.ALWAYS)]))
 
     assert (list(plan.stops), plan.clean_up, not plan.outcome) == ([], ["b"], is_too_late)
 
