@@ -10,35 +10,36 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core import names
-from runlane.db import commands, locks, query
+from runlane.db import commands, locks
 from runlane.db.connection import Connection
 from runlane.registry.lifecycle import run_links
 from runlane.registry.lifecycle.blocked_reasons import BlockCode, BlockedReason
 from runlane.registry.runs import service
 from runlane.registry.runs.lookups import LockedRun, lock_run
 from runlane.registry.scan_jobs import run_hooks
-from runlane_sdk._engine.linked_runs import describe_turn
+from runlane_sdk._engine.linked_runs import describe_turn, has_turn
 from runlane_sdk._engine.run_state import RunState
 
 HAS_QUEUED_RUNS: Final = "EXISTS (SELECT FROM job_histories WHERE is_queued AND closed_at IS NULL)"
 
-# Index: job_histories_turns.
+# The open runs with the concurrency key of the run `h`. Index: job_histories_turns.
 _SAME_KEY: Final = """job_histories
   WHERE (workspace_id, concurrency_key) = (h.workspace_id, h.concurrency_key) AND closed_at IS NULL"""
-_HAS_PLACE: Final = (
-    f"(SELECT count(*) FROM {_SAME_KEY} AND NOT is_queued) < (h.definition -> 'concurrency')::int"  # noqa: S608
-)
 
-_IS_NEXT: Final = f"""
-SELECT NOT EXISTS (SELECT FROM {_SAME_KEY} AND is_queued AND id < h.id) AND {_HAS_PLACE}
+_TURN: Final = f"""
+SELECT (h.definition -> 'concurrency')::int AS concurrency,
+  (SELECT count(*) FROM {_SAME_KEY} AND NOT is_queued) AS begun,
+  NOT EXISTS (SELECT FROM {_SAME_KEY} AND is_queued AND id < h.id) AS is_oldest
 FROM job_histories h WHERE id = $1
 """  # noqa: S608
 
-_DUE_RUNS: Final = f"""
-SELECT h.id FROM (
+_OLDEST_QUEUED: Final = f"""
+SELECT h.id, (h.definition -> 'concurrency')::int AS concurrency,
+  (SELECT count(*) FROM {_SAME_KEY} AND NOT is_queued) AS begun
+FROM (
   SELECT DISTINCT ON (workspace_id, concurrency_key) id FROM job_histories
   WHERE is_queued AND closed_at IS NULL ORDER BY workspace_id, concurrency_key, id) oldest
-JOIN job_histories h USING (id) WHERE h.nudged_at IS NULL AND h.owner IS NOT NULL AND {_HAS_PLACE}
+JOIN job_histories h USING (id) WHERE h.nudged_at IS NULL AND h.owner IS NOT NULL
 """  # noqa: S608
 
 _LEAVE_QUEUE: Final = "UPDATE job_histories SET is_queued = false, concurrency_key = $2 WHERE id = $1"
@@ -67,14 +68,24 @@ async def take_turn(
 
 async def _claim_place(conn: Connection, run: LockedRun) -> bool:
     # Only the oldest run asks for the lock. It has a rival only if an older one was committed late.
-    return bool(
-        await conn.fetchval(_IS_NEXT, run.id)
+    return (
+        await _is_next(conn, run.id)
         and await locks.try_lock(conn, f"run-turn/{run.workspace_id}/{run.concurrency_key}")
-        and await conn.fetchval(_IS_NEXT, run.id)
+        and await _is_next(conn, run.id)
     )
+
+
+async def _is_next(conn: Connection, run_id: UUID) -> bool:
+    ((concurrency, begun, is_oldest),) = await conn.fetch(_TURN, run_id)
+    return has_turn(concurrency, begun=begun, is_oldest=is_oldest)
 
 
 async def nudge_due_runs(conn: Connection) -> None:
     """Wake each queue's oldest run if a place is free. It can miss its nudge by racing the end of a run."""
-    if run_ids := await query.fetch_values(conn, _DUE_RUNS):
+    run_ids = [
+        run_id
+        for run_id, concurrency, begun in await conn.fetch(_OLDEST_QUEUED)
+        if has_turn(concurrency, begun=begun, is_oldest=True)
+    ]
+    if run_ids:
         await commands.nudge_nowait(conn, [names.run_workflow_id(run_id) for run_id in run_ids])

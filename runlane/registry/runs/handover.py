@@ -12,12 +12,9 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import update
-
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.validation import raising_refused
-from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_histories
 from runlane.registry.compatibility.step_fit import RunData, RunFit, declare
@@ -39,7 +36,7 @@ from runlane_sdk._engine.arguments import get_input_key
 from runlane_sdk._engine.handovers import NO_FIT, PastWork, plan_handover
 from runlane_sdk._engine.reruns import EndedRun, Rerun, RerunRequest, decide_handover
 from runlane_sdk._engine.run_state import StopRequest
-from runlane_sdk._engine.step_graph import Step, WorkflowTool, can_complete, list_undone
+from runlane_sdk._engine.step_graph import Step, WorkflowTool, list_undone
 from runlane_sdk._values.large_values import MAX_INLINE_INPUT_BYTES, Splitter
 
 # An approval counts by its latest decision, in this run or in one that it repeats.
@@ -78,17 +75,16 @@ async def end_open_run(conn: Connection, run: LockedRun, audit: AuditContext) ->
     Raises:
         Conflict: `run.busy` if one of their tasks is running.
     """
-    going_on = await _lock_idle_tree(conn, run.workspace_id, run.id)
+    await _lock_idle_tree(conn, run.workspace_id, run.id)
     reason = "It goes on in a rerun on the current release."
-    await cancel.cancel_run(conn, run.workspace_id, run.id, replace(audit, reason=reason), StopRequest.FORCE)
-    # As behind a pivot, these debts lapse if a rerun goes forward. A run that was compensating keeps its own.
-    held = update(job_histories).where(query.any_of(job_histories.c.id, going_on))
-    await query.execute(conn, held.values(held_undos=job_histories.c.owed_undos))
+    await cancel.cancel_run(
+        conn, run.workspace_id, run.id, replace(audit, reason=reason), StopRequest.HAND_OVER
+    )
     return await lock_run(conn, run.workspace_id, run.id)
 
 
-async def _lock_idle_tree(conn: Connection, workspace_id: UUID, run_id: UUID) -> list[UUID]:
-    """Keep the tasks of a run and its descendants from starting. Return the runs that could complete."""
+async def _lock_idle_tree(conn: Connection, workspace_id: UUID, run_id: UUID) -> None:
+    """Keep the tasks of a run and its descendants from starting."""
     await task_jobs.copy_run_outcomes(conn, run_id, None)
     steps = await load_steps(conn, run_id)
     for step in (step for step in steps if step.task and step.is_open):
@@ -98,10 +94,8 @@ async def _lock_idle_tree(conn: Connection, workspace_id: UUID, run_id: UUID) ->
                 "again when it has ended. To keep further steps from starting, use `runlane run pause`."
             )
             raise Conflict(detail, code="run.busy")
-    going_on = [run_id] if can_complete(steps) else []
     for child_id in await run_links.lock_open_runs(conn, workspace_id, job_histories.c.parent_id == run_id):
-        going_on += await _lock_idle_tree(conn, workspace_id, child_id)
-    return going_on
+        await _lock_idle_tree(conn, workspace_id, child_id)
 
 
 async def prepare(

@@ -2,7 +2,8 @@
 """Reopens what a run had decided about a job, when an attempt that was given up reports a success.
 
 The queue worker only notes the success on its attempt. The lanes process then calls `review_late_successes`.
-It corrects the facts from which a run's loose ends are derived, and executes nothing:
+It applies the decisions of `runlane_sdk._engine.late_successes` to the facts from which a run's loose ends
+are derived, and executes nothing:
 
 - The job of an undo that had already begun is *premature*, so the undo is owed again.
 - The settlement of an undo is withdrawn.
@@ -11,7 +12,7 @@ It corrects the facts from which a run's loose ends are derived, and executes no
 Source: `docs/concepts/workflows.md`, "Late successes".
 """
 
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
@@ -30,10 +31,19 @@ from runlane.db.tables.work import IS_UNSEEN_LATE_SUCCESS
 from runlane.registry.lifecycle.guards import COMPLETED, LIVE_JOB
 from runlane.registry.lifecycle.states import RUNS
 from runlane.registry.runs.lookups import LockedRun, is_step, lock_run
-from runlane.registry.runs.run_states import load_state
+from runlane.registry.runs.run_states import load_state, load_steps
 from runlane.work.changes import mark_late_success_seen
 from runlane_sdk._engine.job_specs import derive_key
-from runlane_sdk._engine.step_graph import Condition, Step
+from runlane_sdk._engine.late_successes import (
+    KeyOutcomes,
+    LateEffect,
+    Reopening,
+    describe_new_debts,
+    list_affected,
+    plan_reopening,
+    reopen_loose_ends,
+)
+from runlane_sdk._engine.step_graph import Condition, LooseEnds, Step
 
 MAX_PER_PASS: Final = 100
 
@@ -109,30 +119,6 @@ class _LateSuccess:
     """None if the item is no step of a run, or retention has deleted its job."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Effect:
-    """A job whose effect has come late: that of the task, or an ancestor's job for the child with it."""
-
-    job_id: UUID
-    run_id: UUID
-    step_id: str
-    seed: UUID
-    identity: str
-    is_pivot: bool
-    is_undo: bool
-    is_live: bool
-    has_undo: bool
-    parent_job_id: UUID | None
-
-
-@dataclass(frozen=True, slots=True)
-class _Outcomes:
-    """How the jobs with one idempotency key have ended, in all reruns."""
-
-    has_completed: bool
-    is_unknown: bool
-
-
 async def review_late_successes(conn: Connection) -> None:
     """Review the late successes that are new, each once and in a transaction of its own."""
     for _ in range(MAX_PER_PASS):
@@ -146,38 +132,29 @@ async def review_late_successes(conn: Connection) -> None:
 
 async def _review(conn: Connection, late: _LateSuccess) -> None:
     effects = await _list_effects(conn, late)
-    # While the job is unfinished, nothing has been decided about it, and its undo is yet to begin.
-    if not effects or effects[0].is_live or effects[0].is_undo:
+    if not (affected := list_affected(effects)):
         return
     own = effects[0]
-    affected = [each for each in effects if each.has_undo or (own.is_pivot and each.is_pivot)]
-    if not affected:
-        return
     last_id = own.run_id
     while rerun_id := await _find_next_rerun(conn, own, last_id):
         last_id = rerun_id
     if (await _load_outcomes(conn, own, last_id)).has_completed:
         return
     for effect in reversed(affected):  # The lock order: a parent before its children.
-        await _reopen(conn, late, effect, is_pivot=own.is_pivot and effect.is_pivot)
+        await _reopen(conn, late, effect)
 
 
-async def _list_effects(conn: Connection, late: _LateSuccess) -> list[_Effect]:
-    """Return the task's job and those of its run's ancestors, up to the first step that has an undo.
-
-    A pivot concerns all ancestors.
-    """
-    effects: list[_Effect] = []
+async def _list_effects(conn: Connection, late: _LateSuccess) -> list[LateEffect]:
+    """Return the task's job and those of its run's ancestors."""
+    effects = []
     job_id = late.job_id
-    while job_id and (
-        effect := await query.fetch_optional(conn, _EFFECT, _Effect, late.workspace_id, job_id)
-    ):
-        effects.append(effect)
-        job_id = None if effect.has_undo and not effects[0].is_pivot else effect.parent_job_id
+    while job_id and (row := await conn.fetchrow(_EFFECT, late.workspace_id, job_id)):
+        effects.append(query.to_row(row, LateEffect))
+        job_id = row["parent_job_id"]
     return effects
 
 
-async def _find_next_rerun(conn: Connection, effect: _Effect, run_id: UUID) -> UUID | None:
+async def _find_next_rerun(conn: Connection, effect: LateEffect, run_id: UUID) -> UUID | None:
     """Return the rerun of a run, if the job's step has the same idempotency keys in it."""
     found = await query.fetch_values(
         conn, _NEXT_RERUN, run_id=run_id, step_id=effect.step_id, seed=effect.seed
@@ -185,7 +162,7 @@ async def _find_next_rerun(conn: Connection, effect: _Effect, run_id: UUID) -> U
     return found[0] if found else None
 
 
-async def _lock_last_run(conn: Connection, workspace_id: UUID, effect: _Effect) -> LockedRun:
+async def _lock_last_run(conn: Connection, workspace_id: UUID, effect: LateEffect) -> LockedRun:
     """Lock the job's run and the reruns in which its step has the same keys, and return the last one."""
     run = await lock_run(conn, workspace_id, effect.run_id)
     while rerun_id := await _find_next_rerun(conn, effect, run.id):
@@ -193,30 +170,30 @@ async def _lock_last_run(conn: Connection, workspace_id: UUID, effect: _Effect) 
     return run
 
 
-async def _load_outcomes(conn: Connection, effect: _Effect, last_id: UUID) -> _Outcomes:
+async def _load_outcomes(conn: Connection, effect: LateEffect, last_id: UUID) -> KeyOutcomes:
     key: dict[str, Any] = {"step_id": effect.step_id, "seed": effect.seed, "identity": effect.identity}
-    return await query.fetch_one(conn, _OUTCOMES, _Outcomes, run_id=last_id, **key)
+    return await query.fetch_one(conn, _OUTCOMES, KeyOutcomes, run_id=last_id, **key)
 
 
-async def _reopen(conn: Connection, late: _LateSuccess, effect: _Effect, *, is_pivot: bool) -> None:
+async def _reopen(conn: Connection, late: _LateSuccess, effect: LateEffect) -> None:
     run = await _lock_last_run(conn, late.workspace_id, effect)
     outcomes = await _load_outcomes(conn, effect, run.id)
-    step_ids = []
-    if is_pivot and not (effect.is_live or outcomes.has_completed):
+    plan = plan_reopening(effect, outcomes, await load_steps(conn, run.id))
+    if plan.pivot:
         await query.execute(conn, update(jobs).filter_by(id=effect.job_id).values(is_outcome_unknown=True))
-        outcomes = replace(outcomes, is_unknown=True)
-        step_ids.append(effect.step_id)
-    steps = (await load_state(conn, run.id)).steps
-    undo = next((step for step in steps if step.undoes == effect.step_id), None)
-    if undo and (outcomes.is_unknown or (outcomes.has_completed and not undo.is_partial)):
-        await _reopen_undo(conn, run.id, undo, effect, outcomes, late.succeeded_late_at)
-        step_ids.append(undo.step_id)
-    if step_ids:
-        await _update_loose_ends(conn, run, step_ids, effect, late)
+    if plan.undo:
+        await _reopen_undo(conn, run.id, plan.undo, effect, outcomes, late.succeeded_late_at)
+    if plan.step_ids:
+        await _update_loose_ends(conn, run, plan, effect, late)
 
 
 async def _reopen_undo(
-    conn: Connection, run_id: UUID, undo: Step, effect: _Effect, outcomes: _Outcomes, succeeded_at: datetime
+    conn: Connection,
+    run_id: UUID,
+    undo: Step,
+    effect: LateEffect,
+    outcomes: KeyOutcomes,
+    succeeded_at: datetime,
 ) -> None:
     await query.execute(
         conn,
@@ -236,27 +213,16 @@ async def _reopen_undo(
 
 
 async def _update_loose_ends(
-    conn: Connection, run: LockedRun, reopened: list[str], effect: _Effect, late: _LateSuccess
+    conn: Connection, run: LockedRun, plan: Reopening, effect: LateEffect, late: _LateSuccess
 ) -> None:
     """Store what a run now leaves to a person, and send an alert if that is more than before."""
-    state = await load_state(conn, run.id)
-    if state.retained_steps is not None:
-        state = replace(state, retained_steps=[*state.retained_steps, *reopened])
-    loose = state.loose_ends
-    stored = update(job_histories).filter_by(id=run.id)
-    if run.status not in RUNS.terminal:  # It derives its loose ends when it ends, and sends its own alert.
-        if state.retained_steps is not None:
-            owed = [*run.owed_undos, *(each for each in loose.owed_undos if each not in run.owed_undos)]
-            await query.execute(conn, stored.values(owed_undos=owed, unknown_pivots=loose.unknown_pivots))
-        return
-    await query.execute(conn, stored.values(asdict(loose)))
-    reasons = []
-    if pivots := [each for each in loose.unknown_pivots if each not in run.unknown_pivots]:
-        reasons.append(f"Record the outcome of this pivot again: {', '.join(pivots)}.")
-    if undos := [each for each in loose.owed_undos if each not in run.owed_undos]:
-        reasons.append(f"Its effect may stand, so run or settle this undo: {', '.join(undos)}.")
-    if reasons:
-        reason = " ".join([f"A task of step {effect.step_id} succeeded after it was given up.", *reasons])
+    is_open = run.status not in RUNS.terminal
+    before = LooseEnds(run.owed_undos, run.held_undos, run.unknown_pivots)
+    after = reopen_loose_ends(await load_state(conn, run.id), plan, before, is_open=is_open)
+    if after != before:
+        await query.execute(conn, update(job_histories).filter_by(id=run.id).values(asdict(after)))
+    # An open run sends its own alert when it ends.
+    if not is_open and (reason := describe_new_debts(effect, before, after)):
         event = envelope(
             EVENT_CATALOG.workflow.run.held,
             RunPayload(run_id=run.id, name=run.name, kind=run.kind, reason=reason),

@@ -14,6 +14,7 @@ from typing import Final
 from runlane_sdk._engine.run_state import LiveJobs, RunState, StopRequest, StopState, decide_run_end
 from runlane_sdk._engine.start_conditions import ready_steps, unreachable_steps
 from runlane_sdk._engine.step_graph import (
+    LooseEnds,
     RunVerb,
     Step,
     StepStatus,
@@ -60,12 +61,18 @@ class CancelPlan:
     """Whether the run is marked as timed out, so that it fails."""
     stops_chain: bool = False
     """Whether the chain is marked as cancelled, so that this run is its last to execute."""
+    holds_undos: bool = False
+    """Whether the undos that the ended run owes are held, as behind a pivot. A rerun can cancel them."""
     finishing: Sequence[str] = ()
     """The steps whose started tasks or children finish first."""
     clean_up: Sequence[str] = ()
     """The clean-up steps that run to their end, in order, provided that nothing more fails."""
     pivot: str | None = None
     """The pivot that makes it too late."""
+
+    def find_loose_ends(self, ended: RunState) -> LooseEnds:
+        """Return what a run that this plan has ended leaves to a person."""
+        return ended.loose_ends.hold_undos() if self.holds_undos else ended.loose_ends
 
 
 @dataclass(slots=True)
@@ -91,6 +98,8 @@ def plan_cancellation(run: StopState, request: StopRequest = StopRequest.CANCEL)
     """
     if request is StopRequest.FORCE:
         return _build_plan(CancelAction.ABORT)
+    if request is StopRequest.HAND_OVER:  # A run that was already compensating keeps its debts.
+        return replace(_build_plan(CancelAction.ABORT), holds_undos=can_complete(run.steps))
     plan = _plan_for_run(run, _measure_progress(run), is_timeout=request is StopRequest.TIMEOUT)
     if request is StopRequest.TIMEOUT or plan.outcome is CancelOutcome.CANCELLED:
         return plan

@@ -189,6 +189,16 @@ def count_burst(burst_length: int, *, has_waited: bool) -> int:
     return 1 if has_waited else burst_length + 1
 
 
+def has_turn(concurrency: int, *, begun: int, is_oldest: bool) -> bool:
+    """Return whether a queued run may begin.
+
+    Args:
+        begun: The number of open runs with its concurrency key that have left the queue.
+        is_oldest: Whether no older run with that key is queued.
+    """
+    return is_oldest and begun < concurrency
+
+
 def describe_turn(concurrency: object, per: object) -> str:
     limit = f"concurrency={concurrency}" + (f", per={per}" if per else "")
     return f"Waiting for earlier runs to end, because the workflow has {limit}"

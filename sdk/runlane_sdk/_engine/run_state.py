@@ -29,6 +29,7 @@ class StopRequest(StrEnum):
     CANCEL = "cancel"
     TIMEOUT = "timeout"  # like a cancellation, but the run fails, and its chain is not affected
     FORCE = "force"  # ends the run and its children at once, without clean-up
+    HAND_OVER = "hand_over"  # likewise, so that a rerun on another release goes on with their work
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,7 +45,7 @@ INVENTORY_SUBJECTS: Final = ("host", "service", "finding")
 SKIPPED_AFTER_EFFECT: Final = (
     "The task raised Skip, but an earlier attempt may have had its effect. If so, return its result."
 )
-"""In a pivot or a step with an undo, such a job fails. Otherwise its effect would be forgotten."""
+"""The error of a job for which `refuses_skip` holds."""
 
 
 class WorkflowTool(StrEnum):
@@ -324,6 +324,9 @@ class LooseEnds:
     A child step is never among them. Its pivot is listed, and settled, in the child that has run it.
     """
 
+    def hold_undos(self) -> "LooseEnds":
+        return LooseEnds(self.owed_undos, self.owed_undos, self.unknown_pivots)
+
     def limit_to(self, step_ids: Collection[str]) -> "LooseEnds":
         lists = (self.owed_undos, self.held_undos, self.unknown_pivots)
         return LooseEnds(*([step_id for step_id in each if step_id in step_ids] for each in lists))
@@ -341,6 +344,15 @@ def find_loose_ends(steps: Sequence[Step]) -> LooseEnds:
         held = [s.step_id for s in _list_protected(steps) if s.step_id in owed and s.undoes not in reactions]
     unknown = [s.step_id for s in steps if s.is_pivot and s.has_unknown_outcome and not s.is_child]
     return LooseEnds(owed, held, unknown)
+
+
+def refuses_skip(*, may_have_effect: bool, is_pivot: bool, has_undo: bool) -> bool:
+    """Return whether a job whose task has raised `Skip` fails instead, so that no effect is forgotten.
+
+    Args:
+        may_have_effect: Whether an earlier attempt of the task may have had an effect.
+    """
+    return may_have_effect and (is_pivot or has_undo)
 
 
 def tolerated_failures(tolerance: str | None, total: int) -> int:

@@ -49,9 +49,10 @@ def _take_turn(store: RunStore, run: InlineRun) -> None:
         return
     rivals = store.list_rivals(run)
     queued = [each for each in rivals if each.is_queued]
+    concurrency = run.program.definition.concurrency or 0
     if not load_state(run, store.world.now).needs_turn:
         run.concurrency_key = None
-    elif queued[0] is not run or len(rivals) - len(queued) >= (run.program.definition.concurrency or 0):
+    elif not linked_runs.has_turn(concurrency, begun=len(rivals) - len(queued), is_oldest=queued[0] is run):
         return
     run.begin(store.world.now)
 

@@ -23,6 +23,7 @@ from runlane_sdk._engine.step_graph import (
     Condition,
     StepStatus,
     exceeds_tolerance,
+    refuses_skip,
 )
 from runlane_sdk._values.snapshots import describe_elements
 from runlane_sdk._values.untyped import list_members, wrap
@@ -49,11 +50,13 @@ def admit_jobs(run: InlineRun, step: InlineStep, list_inventory: ListInventory) 
 
 def copy_reports(run: InlineRun, step: InlineStep) -> None:
     """End the jobs of a step whose tasks have ended."""
-    needs_result = step.is_pivot or step.id in run.program.undone
+    has_undo = step.id in run.program.undone
     for job in step.list_jobs(JobStatus.IN_PROGRESS):
         if report := job.report:
-            hides_effect = report.reason == TASK_SKIPPED and needs_result and job.possible_effects
-            job.end(Outcome(TASK_FAILED, SKIPPED_AFTER_EFFECT) if hides_effect else report)
+            is_refused = report.reason == TASK_SKIPPED and refuses_skip(
+                may_have_effect=job.possible_effects > 0, is_pivot=step.is_pivot, has_undo=has_undo
+            )
+            job.end(Outcome(TASK_FAILED, SKIPPED_AFTER_EFFECT) if is_refused else report)
     if step.definition.task:
         apply_fail_fast(run, step)
 
@@ -64,7 +67,10 @@ def apply_fail_fast(run: InlineRun, step: InlineStep) -> None:
 
 
 def _find_kept_job(run: InlineRun, step: InlineStep, job: Job) -> Job | None:
-    """Return the finished job for the same element in the runs that a step resumes."""
+    """Return the finished job for the same element in the runs that a step resumes.
+
+    The server judges this in SQL. Both must pass `tests/integration/registry/runs/test_job_rules.py`.
+    """
     for run_id, execution in run.list_executions(step.id) if step.resumes else ():
         subject_id = run_id if job.subject_id == run.id else job.subject_id
         for earlier in execution.jobs if run_id in (step.resumes or ()) else ():

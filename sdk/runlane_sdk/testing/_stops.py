@@ -12,13 +12,13 @@ from runlane_sdk._engine.cancellation import (
 )
 from runlane_sdk._engine.refusals import build_conflict
 from runlane_sdk._engine.run_state import StopState
-from runlane_sdk._engine.step_graph import StepStatus, find_loose_ends
+from runlane_sdk._engine.step_graph import StepStatus
 from runlane_sdk._engine.stored_stops import update_stop
 from runlane_sdk.outcomes import CancelOutcome
 from runlane_sdk.testing._children import copy_child_outcomes, list_open_children
 from runlane_sdk.testing._jobs import copy_reports
 from runlane_sdk.testing._runs import InlineRun, InlineStep, Job, JobStatus, Stop
-from runlane_sdk.testing._states import load_state, load_steps
+from runlane_sdk.testing._states import load_state
 from runlane_sdk.testing._store import RunStore
 
 
@@ -62,7 +62,7 @@ def apply_cancellation(store: RunStore, run: InlineRun, plan: CancelPlan, stop: 
         return
     # A test aborts only runs that have not begun, so `ABORT` finds no children.
     stop_steps(store, run, [StepStop(step.id) for step in run.steps.values() if step.is_open])
-    store.close_run(run, "cancelled", find_loose_ends(load_steps(run)))
+    store.close_run(run, "cancelled", plan.find_loose_ends(load_state(run, store.world.now)))
 
 
 def cancel_step(store: RunStore, run: InlineRun, step: InlineStep) -> None:

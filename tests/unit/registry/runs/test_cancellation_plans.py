@@ -17,7 +17,7 @@ from runlane_sdk._engine.cancellation import (
     plan_withdrawal,
 )
 from runlane_sdk._engine.run_state import ChainState, LiveJobs, StopRequest, StopState, decide_run_end
-from runlane_sdk._engine.step_graph import Condition, RunVerb, Step, StepStatus
+from runlane_sdk._engine.step_graph import Condition, LooseEnds, RunVerb, Step, StepStatus
 from tests.support.registry.step_graphs import child_step, done, stop_state, task, undo
 
 WAITING = StepStatus.WAITING
@@ -60,6 +60,26 @@ def test_force_ignores_a_pivot() -> None:
     plan = plan_cancellation(PAST_PIVOT, StopRequest.FORCE)
 
     assert plan == CancelPlan(CancelAction.ABORT, CancelOutcome.CANCELLED)
+
+
+@pytest.mark.parametrize(
+    ("request_", "status", "held"),
+    [
+        (StopRequest.HAND_OVER, StepStatus.RUNNING, ["undo_charge"]),
+        (StopRequest.HAND_OVER, FAILED, []),
+        (StopRequest.FORCE, StepStatus.RUNNING, []),
+    ],
+)
+def test_only_a_handover_holds_undos_and_only_if_the_run_could_complete(
+    request_: StopRequest, status: StepStatus, held: list[str]
+) -> None:
+    run = stop_state([*CHARGED, task("mail", "charge", status=status)])
+    ended = run.with_steps(replace(step, status=StepStatus.CANCELLED) for step in run.steps if step.is_open)
+
+    plan = plan_cancellation(run, request_)
+
+    assert plan.action is CancelAction.ABORT
+    assert plan.find_loose_ends(ended) == LooseEnds(["undo_charge"], held, [])
 
 
 @pytest.mark.parametrize("request_", [StopRequest.CANCEL, StopRequest.TIMEOUT])
