@@ -140,8 +140,8 @@ class StopState(RunState):
     def of(
         cls, run: RunState, live_jobs: Mapping[str, LiveJobs], children: Mapping[str, Sequence["StopState"]]
     ) -> Self:
-        values = {each.name: getattr(run, each.name) for each in fields(RunState)}
-        return cls(**values | {"live_jobs": live_jobs, "children": children})
+        values = {each.name: getattr(run, each.name) for each in fields(RunState) if each.name != "live_jobs"}
+        return cls(**values, live_jobs=live_jobs, children=children)
 
 
 def has_failed(step: Step, *, has_timed_out: bool) -> bool:

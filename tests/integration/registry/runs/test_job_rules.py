@@ -55,16 +55,33 @@ CASES = {
     "the job of another step is not kept": Case(
         EACH | {"twin": EACH["each"]},
         [
-            {"list": "complete", "each 1": "fail", "each 2": "skip", "each 3": "skip", "each 4": "complete"}
-            | {"twin 1": "complete", "twin 2": "skip", "twin 3": "skip", "twin 4": "fail"},
+            {
+                "list": "complete",
+                "each 1": "fail",
+                "each 2": "skip",
+                "each 3": "skip",
+                "each 4": "complete",
+                "twin 1": "complete",
+                "twin 2": "skip",
+                "twin 3": "skip",
+                "twin 4": "fail",
+            },
             {"each 1": "complete", "twin 4": "complete"},
         ],
     ),
     "an undo keeps the jobs that have taken their effects back": Case(
         SAGA,
         [
-            {"list": "complete", "each 1": "complete", "each 2": "complete", "each 3": "skip"}
-            | {"each 4": "skip", "last": "fail", "undo 1": "complete", "undo 2": "fail"},
+            {
+                "list": "complete",
+                "each 1": "complete",
+                "each 2": "complete",
+                "each 3": "skip",
+                "each 4": "skip",
+                "last": "fail",
+                "undo 1": "complete",
+                "undo 2": "fail",
+            },
             {"undo 2": "complete"},
         ],
         {"from_step": "undo"},

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import pairwise
 from random import Random
@@ -14,7 +15,7 @@ import pytest_asyncio
 from runlane.local.doctor.definitions import check_definitions
 from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance import invariants
-from runlane.registry.runs import task_functions
+from runlane.registry.runs import concurrency, task_functions
 from runlane.settings import Settings
 from runlane.work.chains import MAX_EVENT_HOPS
 from runlane.work.claims import claim_items
@@ -595,6 +596,34 @@ async def test_runs_begin_in_order_within_their_limit(shop: Shop) -> None:
     rerun = await shop.rerun(runs[0], failed=True)
 
     assert await shop.read_statuses(*runs[2:], rerun) == ["cancelled", "running", "accepted", "accepted"]
+
+
+async def test_each_workspace_has_its_own_places(flow: Flow) -> None:
+    async with flow.runs.api.caller("theirs") as other:
+        theirs = Flow(replace(flow.runs, caller=other))
+        for each in (theirs, flow):
+            await each.save("export", {"gate": GATE}, concurrency=1)
+            await each.start_saved("export")
+            await each.start_saved("export")
+
+        for each in (flow, theirs):
+            assert [run["status"] for run in await each.list_runs()] == ["running", "accepted"]
+
+
+async def test_only_the_oldest_queued_run_is_woken_and_only_for_a_free_place(flow: Flow) -> None:
+    await flow.save("export", {"gate": GATE}, concurrency=1)
+    for _ in range(3):
+        await flow.start_saved("export")
+    first, second, _ = (UUID(run["id"]) for run in await flow.list_runs())
+    nudged = "SELECT array_agg(id) FROM job_histories WHERE nudged_at IS NOT NULL"
+
+    async with flow.runs.api.pool.acquire() as conn, conn.transaction():
+        await concurrency.nudge_due_runs(conn)
+        assert await conn.fetchval(nudged) is None
+
+        await conn.execute("UPDATE job_histories SET concurrency_key = NULL WHERE id = $1", first)
+        await concurrency.nudge_due_runs(conn)
+        assert await conn.fetchval(nudged) == [second]
 
 
 async def test_run_that_is_cancelled_in_the_queue_runs_no_clean_up(shop: Shop) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from runlane_sdk import InvalidInput, Workflow
 from runlane_sdk._engine.input_types import InputValidation
-from runlane_sdk._engine.linked_runs import ChildOutcome, PassedInput, count_burst
+from runlane_sdk._engine.linked_runs import ChildOutcome, PassedInput, count_burst, has_turn
 from runlane_sdk._values.snapshots import take_snapshot
 from runlane_sdk._values.untyped import dump_untyped
 from tests.support.registry.step_graphs import child_step
@@ -155,3 +155,11 @@ def test_next_input_counts_as_validated_if_a_python_step_has_returned_it() -> No
     given = PassedInput.for_next_run(loop.parse(), {"count": 1}, take_snapshot(Line(1)))
 
     assert given.validation.by == "worker"
+
+
+@pytest.mark.parametrize(
+    ("begun", "is_oldest", "expected"),
+    [(1, True, True), (2, True, False), (3, True, False), (0, False, False)],
+)
+def test_only_the_oldest_queued_run_takes_a_free_place(begun: int, is_oldest: bool, expected: bool) -> None:
+    assert has_turn(2, begun=begun, is_oldest=is_oldest) is expected

@@ -20,6 +20,7 @@ from runlane_sdk._engine.step_graph import (
     decide_step_end,
     exceeds_tolerance,
     order_by_needs,
+    refuses_skip,
     tolerated_failures,
 )
 from tests.support.registry.step_graphs import stop_state
@@ -406,3 +407,13 @@ def test_join_passes_other_branches_that_were_skipped_beside_a_tolerated_failure
     ]
 
     assert ready_steps(RunState([*steps, PAY])) == [PAY]
+
+
+@pytest.mark.parametrize(
+    ("is_pivot", "has_undo", "is_refused"), [(True, False, True), (False, True, True), (False, False, False)]
+)
+def test_skip_is_refused_only_if_it_would_hide_an_effect_that_matters(
+    is_pivot: bool, has_undo: bool, is_refused: bool
+) -> None:
+    assert refuses_skip(may_have_effect=True, is_pivot=is_pivot, has_undo=has_undo) is is_refused
+    assert not refuses_skip(may_have_effect=False, is_pivot=is_pivot, has_undo=has_undo)
