@@ -262,14 +262,14 @@ async def get_run_pending_reasons(
 @router.get("/operations")
 async def list_operations(access: ReadJobs, query: Paging) -> Page[Operation]:
     """List bulk operations, such as cancelling all jobs that match a filter. Sort by `created_at`."""
-    page = await job_operations.list_operations(access.conn, access.workspace_id, query.page)
+    page = await job_operations.OPERATIONS.list_page(access.conn, access.workspace_id, query.page)
     return Page([Operation.model_validate(row) for row in page.items], page.next)
 
 
 @router.get("/operations/{operation_id}", responses=problems(NotFound))
 async def get_operation(access: ReadJobs, operation_id: OperationId) -> Operation:
     """Get the progress of a bulk operation, such as cancelling all jobs that match a filter."""
-    found = await job_operations.get_operation(access.conn, access.workspace_id, operation_id)
+    found = await job_operations.OPERATIONS.get(access.conn, access.workspace_id, operation_id)
     return Operation.model_validate(found)
 
 

@@ -68,13 +68,13 @@ async def create_run_operation(
 @router.get("/run-operations")
 async def list_run_operations(access: ReadRuns, query: Paging) -> Page[RunOperation]:
     """List bulk operations on runs. Sort by `created_at`."""
-    return await run_operations.list_operations(access.conn, access.workspace_id, query.page)
+    return await run_operations.OPERATIONS.list_page(access.conn, access.workspace_id, query.page)
 
 
 @router.get("/run-operations/{run_operation_id}", responses=problems(NotFound))
 async def get_run_operation(access: ReadRuns, run_operation_id: OperationId) -> RunOperation:
     """Get the progress of a bulk operation on runs."""
-    return await run_operations.get_operation(access.conn, access.workspace_id, run_operation_id)
+    return await run_operations.OPERATIONS.get(access.conn, access.workspace_id, run_operation_id)
 
 
 @router.get("/run-operations/{run_operation_id}/skipped", responses=problems(NotFound))

@@ -1,15 +1,12 @@
 """Bulk operations, which cancel all jobs that match a filter, one chunk per transaction.
 
 Jobs that were created after the operation began (`as_of`) are left alone. A cancelled job no longer matches
-the filter, so any process can continue the operation after a crash, without a cursor. Concurrent processes
-work on different operations.
+the filter, so any process can continue the operation after a crash, without a cursor.
 """
 
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 from uuid import UUID
-
-from sqlalchemy import select, text, update
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bridge.events import Actor
@@ -17,10 +14,10 @@ from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.db import commands, parking, query
 from runlane.db.connection import Connection, Record
-from runlane.db.crud import not_found, require_found
-from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
+from runlane.db.crud import not_found
 from runlane.db.tables import job_histories, operations
 from runlane.inventory.scopes import Scope, resolve_scope
+from runlane.registry.bulk.operations import OperationTable
 from runlane.registry.definitions.permission import check_cancel_permission
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
 from runlane.registry.runs import cancel
@@ -34,9 +31,14 @@ CAUSES: Final = {
 }
 """The `cause` attribute of each action's per-job events."""
 
-ORDERS: Final[Orders] = {"created_at": (operations.c.id,)}
-
-_LOOP: Final = parking.Loop("bulk operations")
+OPERATIONS: Final = OperationTable(
+    operations,
+    OperationRow,
+    query.columns(operations, OperationRow),
+    parking.Loop("bulk operations"),
+    resource="operation",
+    hint="See `runlane api GET operations`.",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,17 +119,8 @@ async def _require_scan_jobs(conn: Connection, operation: OperationRow) -> None:
 
 
 async def advance(conn: Connection) -> bool:
-    """Cancel the next chunk of jobs for the bulk cancellation that has waited longest.
-
-    Returns False if every bulk cancellation is finished, parked or locked by another process.
-    """
-    oldest = select(operations).where(operations.c.finished_at.is_(None)).order_by(operations.c.progressed_at)
-    is_due = text(parking.is_due_sql(_LOOP, "operations.id"))
-    statement = oldest.where(is_due).limit(1).with_for_update(skip_locked=True)
-    if operation := await query.fetch_optional(conn, statement, OperationRow):
-        async with parking.isolate(conn, _LOOP, operation.id):
-            await _process_chunk(conn, operation)
-    return operation is not None
+    """Cancel a chunk of the jobs of the operation that has waited longest. Return False if none is ready."""
+    return await OPERATIONS.advance(conn, _process_chunk)
 
 
 async def abort(
@@ -139,16 +132,11 @@ async def abort(
         NotFound: `operation.not_found`.
         Conflict: `operation.finished`; `operation.final` if the operation is cancelling a whole run or step.
     """
-    statement = (
-        update(operations)
-        .where(operations.c.workspace_id == workspace_id, operations.c.id == operation_id)
-        .where(operations.c.finished_at.is_(None), operations.c.action == AuditAction.JOBS_CANCEL)
-        .values(finished_at=query.clock_timestamp(), is_aborted=True)
-    )
-    if aborted := await query.fetch_optional(conn, statement.returning(operations), OperationRow):
+    is_bulk = operations.c.action == AuditAction.JOBS_CANCEL
+    if aborted := await OPERATIONS.abort(conn, workspace_id, operation_id, is_bulk):
         await record_audit(conn, audit, _audit_entry(aborted, AuditAction.JOBS_CANCEL_ABORT))
         return aborted
-    operation = await get_operation(conn, workspace_id, operation_id)
+    operation = await OPERATIONS.get(conn, workspace_id, operation_id)
     if operation.action is not AuditAction.JOBS_CANCEL:
         detail = (
             f"Operation '{operation_id}' cancels a run or step and cannot be aborted. "
@@ -161,20 +149,6 @@ async def abort(
             code="operation.finished",
         )
     return operation
-
-
-async def get_operation(conn: Connection, workspace_id: UUID, operation_id: UUID) -> OperationRow:
-    """Return a bulk operation on jobs, or raise `operation.not_found`."""
-    statement = select(operations).filter_by(workspace_id=workspace_id, id=operation_id)
-    row = await query.fetch_optional(conn, statement, OperationRow)
-    return require_found(row, "operation", operation_id, "See `runlane api GET operations`.")
-
-
-async def list_operations(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[OperationRow]:
-    """Return one page of a workspace's bulk operations on jobs."""
-    # Uses the index operations (workspace_id, id).
-    statement = select(operations).where(operations.c.workspace_id == workspace_id)
-    return await fetch_page(conn, statement, ORDERS, page, OperationRow)
 
 
 async def _process_chunk(conn: Connection, operation: OperationRow) -> OperationRow:
@@ -193,14 +167,9 @@ async def _process_chunk(conn: Connection, operation: OperationRow) -> Operation
     audit = AuditContext(actor, operation.created_by, operation.reason)
     job_ids = [row["id"] for row in rows]
     changed = await cancel_jobs(conn, operation.workspace_id, job_ids, audit, cause=CAUSES[operation.action])
-    now = query.clock_timestamp()
-    statement = (
-        update(operations)
-        .where(operations.c.id == operation.id)
-        .values(matched=operations.c.matched + len(rows), changed=operations.c.changed + changed)
-        .values(progressed_at=now, finished_at=now if is_done else None)
+    return await OPERATIONS.add_progress(
+        conn, operation.id, is_done=is_done, matched=len(rows), changed=changed
     )
-    return await query.fetch_one(conn, statement.returning(operations), OperationRow)
 
 
 async def _find_jobs(conn: Connection, operation: OperationRow) -> list[Record]:

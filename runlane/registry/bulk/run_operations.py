@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import CTE, case, delete, func, insert, literal, null, select, text, true, update
+from sqlalchemy import CTE, case, delete, func, insert, literal, null, select, true, update
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
@@ -20,10 +20,10 @@ from runlane.core.read_models import described, internal, read_model
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import parking, query
 from runlane.db.connection import Connection
-from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import job_histories, run_operation_items, run_operations
+from runlane.registry.bulk.operations import OperationTable
 from runlane.registry.inspection.queries import RunFilter, resolve_filter, select_runs
 from runlane.registry.lifecycle.run_links import UNSETTLED_DESCENDANTS
 from runlane.registry.lifecycle.states import RUNS, RunStatus
@@ -35,8 +35,6 @@ CHUNK_SIZE: Final = 10
 MORE_MATCHES: Final = "run_operation.more_matches"
 UNKNOWN_PIVOT: Final = "run.unknown_pivot"
 
-_LOOP: Final = parking.Loop("bulk operations on runs")
-_ORDERS: Final[Orders] = {"created_at": (run_operations.c.id,)}
 _SKIPPED_ORDERS: Final[Orders] = {"created_at": (run_operation_items.c.run_id,)}
 
 _UNKNOWN_PIVOT: Final = f"""
@@ -110,11 +108,18 @@ class SkippedRun:
     detail: str
 
 
-_COLUMNS: Final = query.columns(
+OPERATIONS: Final = OperationTable(
     run_operations,
     RunOperation,
-    created_by=run_operations.c.audit["name"].astext,
-    reason=run_operations.c.audit["reason"].astext,
+    query.columns(
+        run_operations,
+        RunOperation,
+        created_by=run_operations.c.audit["name"].astext,
+        reason=run_operations.c.audit["reason"].astext,
+    ),
+    parking.Loop("bulk operations on runs"),
+    resource="run_operation",
+    hint="See `runlane api GET run-operations`.",
 )
 
 
@@ -164,7 +169,7 @@ async def begin(
         detail = f"The filter now matches {matched:,} instead of {max_runs:,}. Confirm the new number."
         raise Conflict(detail, code=MORE_MATCHES)
 
-    operation = await _update(conn, operation_id, matched=matched)
+    operation = await OPERATIONS.add_progress(conn, operation_id, is_done=False, matched=matched)
     await _record(conn, operation, AuditAction.RUNS_BULK, audit)
     operation = await _process_chunk(conn, operation)
     if operation.finished_at is None:
@@ -174,49 +179,20 @@ async def begin(
 
 async def advance(conn: Connection) -> bool:
     """Process a chunk of the operation that has waited longest. Return False if none is ready."""
-    statement = (
-        select(*_COLUMNS)
-        .where(run_operations.c.finished_at.is_(None), text(parking.is_due_sql(_LOOP, "run_operations.id")))
-        .order_by(run_operations.c.progressed_at)
-        .limit(1)
-        .with_for_update(skip_locked=True)
-    )
-    if operation := await query.fetch_optional(conn, statement, RunOperation):
-        async with parking.isolate(conn, _LOOP, operation.id):
-            await _process_chunk(conn, operation)
-    return operation is not None
+    return await OPERATIONS.advance(conn, _process_chunk)
 
 
 async def abort(
     conn: Connection, workspace_id: UUID, operation_id: UUID, audit: AuditContext
 ) -> RunOperation:
     """Leave the remaining runs as they are, or raise `run_operation.not_found`. Idempotent."""
-    statement = (
-        update(run_operations)
-        .filter_by(workspace_id=workspace_id, id=operation_id, finished_at=None)
-        .values(finished_at=query.clock_timestamp(), is_aborted=True)
-    )
-    is_changed = await query.execute(conn, statement)
-    operation = await get_operation(conn, workspace_id, operation_id)
-    if is_changed:
-        await _record(conn, operation, AuditAction.RUNS_BULK_ABORT, audit)
-    return operation
-
-
-async def get_operation(conn: Connection, workspace_id: UUID, operation_id: UUID) -> RunOperation:
-    """Return a bulk operation on runs, or raise `run_operation.not_found`."""
-    statement = select(*_COLUMNS).filter_by(workspace_id=workspace_id, id=operation_id)
-    row = await query.fetch_optional(conn, statement, RunOperation)
-    return require_found(row, "run_operation", operation_id, "See `runlane api GET run-operations`.")
-
-
-async def list_operations(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[RunOperation]:
-    statement = select(*_COLUMNS).filter_by(workspace_id=workspace_id)
-    return await fetch_page(conn, statement, _ORDERS, page, RunOperation)
+    if aborted := await OPERATIONS.abort(conn, workspace_id, operation_id):
+        await _record(conn, aborted, AuditAction.RUNS_BULK_ABORT, audit)
+    return aborted or await OPERATIONS.get(conn, workspace_id, operation_id)
 
 
 async def list_unfinished(conn: Connection, workspace_id: UUID) -> list[RunOperation]:
-    statement = select(*_COLUMNS).filter_by(workspace_id=workspace_id, finished_at=None)
+    statement = select(*OPERATIONS.columns).filter_by(workspace_id=workspace_id, finished_at=None)
     return await query.fetch_all(conn, statement.order_by(run_operations.c.id), RunOperation)
 
 
@@ -224,7 +200,7 @@ async def list_skipped(
     conn: Connection, workspace_id: UUID, operation_id: UUID, page: PageRequest
 ) -> Page[SkippedRun]:
     """Return one page of the runs that an operation has skipped, or raise `run_operation.not_found`."""
-    await get_operation(conn, workspace_id, operation_id)
+    await OPERATIONS.get(conn, workspace_id, operation_id)
     item, run = run_operation_items.c, job_histories.c
     statement = (
         select(item.run_id, run.name, run.key, item.code, item.detail)
@@ -280,7 +256,7 @@ async def _process_chunk(conn: Connection, operation: RunOperation) -> RunOperat
     chunk = select(run.id).where(query.any_of(run.id, run_ids)).order_by(run.id)
     await query.execute(conn, chunk.with_for_update(key_share=True))
 
-    changed, skipped = operation.changed, operation.skipped
+    skipped = 0
     for run_id in run_ids:
         is_item = (item.operation_id == operation.id) & (item.run_id == run_id)
         try:
@@ -292,12 +268,10 @@ async def _process_chunk(conn: Connection, operation: RunOperation) -> RunOperat
             skipped += 1
         else:
             await query.execute(conn, delete(run_operation_items).where(is_item))
-            changed += 1
 
-    now = query.clock_timestamp()
-    finished_at = None if await query.fetch_value(conn, pending.limit(1)) else now
-    return await _update(
-        conn, operation.id, changed=changed, skipped=skipped, progressed_at=now, finished_at=finished_at
+    is_done = not await query.fetch_value(conn, pending.limit(1))
+    return await OPERATIONS.add_progress(
+        conn, operation.id, is_done=is_done, changed=len(run_ids) - skipped, skipped=skipped
     )
 
 
@@ -321,11 +295,6 @@ async def _refuse_unknown_pivot(conn: Connection, run: LockedRun) -> None:
             "the outcome, or rerun this run alone."
         )
         raise Conflict(detail, code=UNKNOWN_PIVOT)
-
-
-async def _update(conn: Connection, operation_id: UUID, **values: object) -> RunOperation:
-    statement = update(run_operations).filter_by(id=operation_id).values(values)
-    return await query.fetch_one(conn, statement.returning(*_COLUMNS), RunOperation)
 
 
 async def _record(
