@@ -64,10 +64,10 @@ ORDER BY succeeded_late_at LIMIT 1 FOR NO KEY UPDATE OF a SKIP LOCKED
 _IDENTITY: Final = (
     "CASE j.subject_id WHEN j.run_id THEN '' ELSE coalesce(j.spec ->> 'identity', j.subject_id::text) END"
 )
-_SEED: Final = "coalesce(s.key_seed, s.run_id)"
 
 _EFFECT: Final = f"""
-SELECT j.id AS job_id, j.run_id, j.step_id, {_SEED} AS seed, {_IDENTITY} AS identity, s.is_pivot,
+SELECT j.id AS job_id, j.run_id, j.step_id, coalesce(s.key_seed, s.run_id) AS seed,
+  {_IDENTITY} AS identity, s.is_pivot,
   s.condition = '{Condition.UNDO}' AS is_undo, j.{LIVE_JOB} AS is_live, h.parent_job_id, EXISTS (
     SELECT FROM run_needs n JOIN run_steps u USING (run_id, step_id)
     WHERE (n.run_id, n.needs) = (s.run_id, s.step_id) AND u.condition = '{Condition.UNDO}') AS has_undo
@@ -79,10 +79,10 @@ WHERE j.workspace_id = $1 AND j.id = $2
 # A run can have two reruns, if it was left a debt after its successor had started. The successor is older.
 _NEXT_RERUN: Final = f"""
 SELECT h.id FROM job_histories h, {lookup_sql("run_steps", "run_id = h.id AND step_id = $step_id")} s
-WHERE h.rerun_of = $run_id AND {_SEED} = $seed ORDER BY h.id LIMIT 1
+WHERE h.rerun_of = $run_id AND coalesce(s.key_seed, s.run_id) = $seed ORDER BY h.id LIMIT 1
 """
 
-_HAS_SAME_KEYS: Final = f"""s.step_id = $step_id AND {_SEED} = $seed
+_HAS_SAME_KEYS: Final = """s.step_id = $step_id AND coalesce(s.key_seed, s.run_id) = $seed
   AND s.run_id = ANY ((SELECT earlier_runs || id FROM job_histories WHERE id = $run_id)::uuid[])"""
 
 _OUTCOMES: Final = f"""

@@ -40,12 +40,7 @@ from runlane_sdk._engine.step_graph import (
 )
 from runlane_sdk._engine.stored_stops import StoredStop
 
-_EXECUTED_IN: Final = "CASE WHEN s.copied_from IS NULL THEN s.run_id ELSE s.copied_from END"
-"""The run that has the jobs of the step `s`. Under row-level security, no index would serve `coalesce`."""
-
-_IS_UNREAD: Final = "chain_id = h.chain_id AND run_id IS NULL"
-
-# The fields of `ChainState`, for the run `h`.
+# The fields of `ChainState`, for the run `h`. Under row-level security, no index would serve `coalesce`.
 _CHAIN: Final = f"""jsonb_build_object(
   'repeat_step', h.definition -> 'repeat' -> 'step',
   'max_burst', coalesce(h.definition -> 'repeat' -> 'burst', '1'),
@@ -60,31 +55,21 @@ _CHAIN: Final = f"""jsonb_build_object(
       OR s.tool_id = '{WorkflowTool.APPROVAL}' AND s.opened_at IS NOT NULL) {AS_LOOKUP}),
   'has_next_input', EXISTS (
     SELECT FROM run_steps s WHERE s.run_id = h.id AND s.step_id = h.definition -> 'repeat' ->> 'step'
-      AND EXISTS (SELECT FROM jobs WHERE run_id = {_EXECUTED_IN} AND step_id = s.step_id
-                    AND status = {COMPLETED} AND result <> 'null' {AS_LOOKUP}) {AS_LOOKUP}),
-  'unread_steps', ARRAY(SELECT DISTINCT step_id FROM sent_values WHERE {_IS_UNREAD}),
+      AND EXISTS (
+        SELECT FROM jobs WHERE run_id = CASE WHEN s.copied_from IS NULL THEN s.run_id ELSE s.copied_from END
+          AND step_id = s.step_id AND status = {COMPLETED} AND result <> 'null' {AS_LOOKUP}) {AS_LOOKUP}),
+  'unread_steps', ARRAY(
+    SELECT DISTINCT step_id FROM sent_values WHERE chain_id = h.chain_id AND run_id IS NULL),
   'stranded_steps', ARRAY(
-    SELECT DISTINCT step_id FROM sent_values WHERE {_IS_UNREAD} AND start_request IS NULL),
+    SELECT DISTINCT step_id FROM sent_values
+    WHERE chain_id = h.chain_id AND run_id IS NULL AND start_request IS NULL),
   'forced_undos', ARRAY(SELECT step_id FROM run_steps WHERE run_id = h.id AND is_forced AND NOT is_pivot))"""
-
-_RUN: Final = f"""
-SELECT h.id AS run_id, h.workspace_id, h.kind, h.status AS run_status, h.parent_id, h.chain_id,
-  h.is_queued, h.blocked_reasons,
-  h.attended_until - statement_timestamp() AS attendance_left,
-  extract(epoch FROM h.expires_at - clock_timestamp())::float8 AS seconds_left,
-  h.failure IS NOT NULL AS has_timed_out, h.stop_request,
-  {is_paused_sql("h.workspace_id", "h.id", f"'{WORKFLOW_TOOLSET}'")} AS is_paused,
-  CASE WHEN h.chain_id IS NOT NULL THEN {_CHAIN} END AS chain, h.earlier_runs,
-  CASE WHEN h.successor_id IS NOT NULL THEN h.owed_undos || h.unknown_pivots END AS retained_steps,
-  EXISTS (
-    SELECT FROM run_steps WHERE run_id = h.id AND condition = '{Condition.UNDO}' {AS_LOOKUP}) AS has_undos
-FROM job_histories h WHERE h.id = k.run_id {AS_LOOKUP}"""
 
 
 def _has_job_sql(condition: str) -> str:
     """Build the condition that `s` is a task or child step with such a job `j` that was not rerun."""
     return f"""((s.task IS NOT NULL OR s.tool_id = '{WorkflowTool.CHILD}') AND EXISTS (
-    SELECT FROM jobs j WHERE run_id = {_EXECUTED_IN} AND step_id = s.step_id
+    SELECT FROM jobs j WHERE run_id = s.executed_in AND step_id = s.step_id
       AND {condition} AND NOT {is_rerun("j")} {AS_LOOKUP}))"""
 
 
@@ -97,8 +82,24 @@ _IS_OVER: Final = f"""s.status = '{StepStatus.RUNNING}' AND s.admitted_at IS NOT
   AND NOT EXISTS (
     SELECT FROM jobs WHERE run_id = s.run_id AND step_id = s.step_id AND {LIVE_JOB} {AS_LOOKUP})"""
 
-# The fields of `Step`. What needs a search of its jobs is read only where a rule uses it.
-_STEPS: Final = f"""
+# One row for each step, with the run's columns and the fields of `Step`. What needs a search of a step's jobs
+# is read only where a rule uses it. `executed_in` is the run that has those jobs.
+_LOAD: Final = f"""
+SELECT h.*, s.* FROM {RUN_KEYS}
+CROSS JOIN LATERAL (
+SELECT h.id AS run_id, h.workspace_id, h.kind, h.status AS run_status, h.parent_id, h.chain_id,
+  h.is_queued, h.blocked_reasons,
+  h.attended_until - statement_timestamp() AS attendance_left,
+  extract(epoch FROM h.expires_at - clock_timestamp())::float8 AS seconds_left,
+  h.failure IS NOT NULL AS has_timed_out, h.stop_request,
+  {is_paused_sql("h.workspace_id", "h.id", f"'{WORKFLOW_TOOLSET}'")} AS is_paused,
+  CASE WHEN h.chain_id IS NOT NULL THEN {_CHAIN} END AS chain, h.earlier_runs,
+  CASE WHEN h.successor_id IS NOT NULL THEN h.owed_undos || h.unknown_pivots END AS retained_steps,
+  EXISTS (
+    SELECT FROM run_steps WHERE run_id = h.id AND condition = '{Condition.UNDO}' {AS_LOOKUP}) AS has_undos
+FROM job_histories h WHERE h.id = k.run_id {AS_LOOKUP}
+) h
+LEFT JOIN LATERAL (
 SELECT s.step_id, s.tool_id, s.status, s.tolerance, s.jobs_total, s.condition, s.task, s.is_flowing,
   s.is_cancelling, s.copied_from, s.for_each, s.handles_unknown, s.is_pivot, s.is_partial, s.unless,
   s.admitted_at IS NOT NULL AS is_admitted, s.settlement IS NOT NULL AS is_settled,
@@ -120,17 +121,17 @@ SELECT s.step_id, s.tool_id, s.status, s.tolerance, s.jobs_total, s.condition, s
   s.condition = '{Condition.UNDO}' AND s.status = '{StepStatus.FAILED}'
     AND {_has_job_sql(f"reason = '{RESULT_REUSED}'")} AS is_contested,
   s.condition = '{Condition.UNDO}' AND h.chain_id IS NOT NULL AND EXISTS (
-    SELECT FROM sent_values WHERE run_id = ANY (s.resumes || {_EXECUTED_IN}) AND undo_id = s.step_id
+    SELECT FROM sent_values WHERE run_id = ANY (s.resumes || s.executed_in) AND undo_id = s.step_id
     {AS_LOOKUP}) AS undoes_unread,
   s.tolerance IS NOT NULL AND (s.status = '{StepStatus.COMPLETED}' OR s.is_over)
     AND {_has_job_sql(f"status IN ({FAILED}, '{JobStatus.CANCELLED}')")} AS has_failed_jobs,
   s.warning, s.is_watched, s.is_over, c.*
-FROM (SELECT s.*, {_IS_OVER} AS is_over FROM run_steps s WHERE s.run_id = h.run_id {AS_LOOKUP}) s
+FROM (
+  SELECT s.*, coalesce(s.copied_from, s.run_id) AS executed_in, {_IS_OVER} AS is_over
+  FROM run_steps s WHERE s.run_id = h.run_id {AS_LOOKUP}) s
 LEFT JOIN LATERAL ({counts_sql("s")} AND s.is_over) c ON true
-ORDER BY s.position"""
-
-_LOAD: Final = f"""
-SELECT h.*, s.* FROM {RUN_KEYS} CROSS JOIN LATERAL ({_RUN}) h LEFT JOIN LATERAL ({_STEPS}) s ON true
+ORDER BY s.position
+) s ON true
 """
 
 
