@@ -67,8 +67,10 @@ def join_reasons(reasons: Iterable[BlockedReason]) -> str:
 
 def join_reasons_sql(run: str) -> str:
     """Like `join_reasons`, for the run with this alias. The sentence is NULL if there are no reasons."""
-    return f"""(SELECT string_agg(DISTINCT text COLLATE "C", '; ' ORDER BY text COLLATE "C")
-  FROM jsonb_to_recordset({run}.blocked_reasons) AS reason (text text))"""  # noqa: S608
+    # The stored list is sorted, so a repeated text follows its first occurrence.
+    return f"""(SELECT string_agg(reason ->> 'text', '; ' ORDER BY number)
+  FROM jsonb_array_elements({run}.blocked_reasons) WITH ORDINALITY AS listed (reason, number)
+  WHERE number = 1 OR reason -> 'text' <> {run}.blocked_reasons -> (number::int - 2) -> 'text')"""  # noqa: S608
 
 
 def has_reason_sql(run: str, *codes: BlockCode) -> str:

@@ -308,7 +308,7 @@ async def test_run_in_progress_violates_only_at_rest_invariants(healthy: Invaria
 async def test_blocked_run_counts_as_at_rest(healthy: InvariantHarness) -> None:
     await healthy.plant(
         """UPDATE job_histories SET status = 'running', closed_at = NULL,
-             blocked_reasons = '[{"code": "no_worker", "step_id": "only", "text": "no worker"}]'"""
+             blocked_reasons = '[{{"code": "no_worker", "step_id": "only", "text": "no worker"}}]'"""
     )
 
     assert await healthy.violations() == set()
