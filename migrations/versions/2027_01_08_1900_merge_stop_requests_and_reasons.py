@@ -3,7 +3,7 @@
 from migrations.sql import execute
 
 revision = "stop_requests"
-down_revision = "failure_causes"
+down_revision = "type_tags"
 
 # The audit context of a timeout is a constant, so a chain's cancellation that came after it takes its place.
 STOP_REQUESTS = """

@@ -279,7 +279,9 @@ async def _steps_completed(harness: RunHarness) -> ScenarioResult:
     )
     async with harness.workers(), harness.host(_completed), fake_queue_worker(harness), lanes(harness):
         run_id = await harness.start(steps)
-        await harness.until("SELECT blocked_reason ~ 'approval' FROM job_histories WHERE id = $1", run_id)
+        await harness.until(
+            "SELECT blocked_reasons::text ~ 'approval' FROM job_histories WHERE id = $1", run_id
+        )
         async with harness.pool.acquire() as conn, conn.transaction():
             gate = StepIdentity(harness.workspace_id, run_id, "gate")
             await approvals.decide(conn, gate, AuditContext(), is_approved=True)

@@ -180,7 +180,7 @@ work_kinds = table(
     required("lanes", ARRAY(sa.Text)),  # The queues that the worker serves, or empty for all.
     required("live_until", Timestamp),
     nullable("triggered_since", Timestamp),  # When any worker first declared this `cron` or `on`.
-    required("signature", sa.Text, default="''"),  # Not in `spec`, where 0.1.0 allows no new key.
+    required("signature", sa.Text, default="''"),
     required("workflow", sa.Text, default="''"),  # Set for a step's own function, and empty for a task.
     required("role", sa.Text, default="SESSION_USER"),  # The database role with which the worker connects.
     nullable("workspace_ids", ARRAY(sa.Uuid)),  # Those that the worker serves. NULL for all.

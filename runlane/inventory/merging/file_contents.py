@@ -56,7 +56,7 @@ async def find_unjudged(
 
 def _find_reason(seen: Sequence[Sighting], locations: Sequence[Record]) -> str | None:
     judged = {item for row in locations for item in row["contents"] or ()}
-    # 0.2.0 and other tools store no contents. But a site's hash has the ETag, which shows an unchanged file.
+    # Not every stored result has the contents. But a site's hash has the ETag, which shows an unchanged file.
     sites = {row["site"] for row in locations if row["contents"] is None}
     for each in seen:
         record = each.record

@@ -39,8 +39,8 @@ FROM unnest($2::text[], $3::text[]) AS n (name, signature)
 
 _RUNS: Final = f"""
 SELECT h.id, h.definition, h.release, coalesce(h.validation -> 'values', h.input) AS input, h.added_defaults,
-  h.closed_at IS NULL AND h.chain_id IS NOT NULL AND h.parent_id IS NULL AND h.chain_cancel_request IS NULL
-    AND h.definition ? 'repeat' AS is_looping,
+  h.closed_at IS NULL AND h.chain_id IS NOT NULL AND h.parent_id IS NULL AND h.definition ? 'repeat'
+    AND h.stop_request -> 'stops_chain' IS DISTINCT FROM 'true' AS is_looping,
   h.parent_id, (SELECT step_id FROM jobs WHERE id = h.parent_job_id) AS parent_step,
   CASE WHEN h.closed_at IS NULL THEN ARRAY(
     SELECT step_id FROM run_steps WHERE run_id = h.id AND closed_at IS NULL ORDER BY position)

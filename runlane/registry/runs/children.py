@@ -82,7 +82,7 @@ FROM workspaces WHERE id = $1
 """
 
 # By element, the latest job that has had a child, unless the step's effect is to be repeated with new keys.
-# Under 0.3.0, a person could record a result on the parent's job, which then has no child.
+# A job with a result that a person has recorded has no child.
 _EARLIER_JOBS: Final = f"""
 SELECT DISTINCT ON (1) coalesce(e.spec ->> 'identity', '') AS identity, e.status, e.reason, e.result::text,
   e.snapshot, e.child_id, e.is_outcome_unknown, coalesce(e.release, h.release) AS release,

@@ -23,7 +23,7 @@ NOT_STARTED: Final = "not_started"
 STEP_CANCELLED: Final = "step_cancelled"
 """A cancellation fails a run that it leaves with an owed undo, or with a pivot whose outcome is unknown."""
 UNKNOWN: Final = "unknown"
-"""Stands for a missing error type, as of a run that a process of 0.3.0 has ended during the upgrade."""
+"""Stands for a missing error type, as of a run that had lost its jobs before causes were stored."""
 
 MAX_ERROR_TYPE_CHARS: Final = 100
 
