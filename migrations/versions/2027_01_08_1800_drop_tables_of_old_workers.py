@@ -24,6 +24,9 @@ UPDATE release_workers SET code = '', live_until = least(live_until, now()), ans
 WHERE code IS NULL;
 ALTER TABLE release_workers DROP release, DROP digests, ALTER code SET NOT NULL;
 DROP TABLE releases, workflow_registrations;
+
+-- The postgres-init.sql of 0.4.0 took this sequence for a user's, and copied its grant.
+REVOKE ALL ON SEQUENCE notifications_seq FROM runlane_worker;
 """
 
 # No worker computes this digest, so the first one that loads the workflow saves it again.

@@ -21,8 +21,9 @@ import asyncpg
 import structlog
 
 from migrations import survey
-from runlane.core.errors import Conflict
+from runlane.core.errors import Conflict, Unavailable
 from runlane.db.connection import Connection, open_connection
+from runlane.db.errors import DRIVER_ERRORS, is_transient
 from runlane.db.tables import metadata
 from runlane.db.version import is_newer, own_version
 from runlane.maintenance.migration_locks import SESSION_NAME, run_unblocked
@@ -122,6 +123,7 @@ async def upgrade(url: str) -> None:
 
     Raises:
         Conflict: As for `inspect_database` and `run_unblocked`, or `upgrade.workers_running`.
+        Unavailable: `upgrade.interrupted`.
     """
     async with _connect(url) as conn:
         state = await inspect_database(conn)
@@ -134,6 +136,11 @@ async def upgrade(url: str) -> None:
             await run_unblocked(url, _upgrade(url, state))
         except asyncpg.DeadlockDetectedError:  # With a session that still uses the database.
             log.warning("migration_repeated")
+        except DRIVER_ERRORS as error:
+            if not is_transient(error):
+                raise
+            detail = f"The migration was interrupted ({error}). Repeat it, and it continues where it stopped."
+            raise Unavailable(detail, code="upgrade.interrupted") from error
         else:
             return
 
@@ -194,10 +201,13 @@ async def _guard_tables(conn: Connection) -> None:
 
 def _apply_migrations(url: str) -> None:
     from alembic import command
-    from sqlalchemy.exc import DBAPIError
+    from sqlalchemy.exc import SQLAlchemyError
 
     try:
         with _ALEMBIC_LOCK:
             command.upgrade(_config(url), "head")
-    except DBAPIError as error:  # Callers see the same errors for statements with and without SQLAlchemy.
-        raise (error.orig and error.orig.__cause__) or error from None
+    except SQLAlchemyError as error:  # Callers get the same errors with and without SQLAlchemy.
+        cause: BaseException | None = error
+        while cause and not isinstance(cause, DRIVER_ERRORS):
+            cause = cause.__context__
+        raise cause or error from None

@@ -28,6 +28,7 @@ _CHANGES = {
         r"^ /v1/runs\S* (\S+ )?kind: ('tasks' became 'workflow'|'workflow' became 'scan')$",
         r"error: .*:\d+ in (\w+)' became .*, line \d+, in \1'$",
     ),
+    "0.2.0": (r" status_text: ", r" steps \d+ result: None became '7.25'$"),
     "0.3.0": (r"(payload \w+|result|element_value): .*__runlane_type__.* became .*'snapshot'",),
 }
 """Patterns of the differences that the changelog lists, by the last release that answered otherwise."""

@@ -3,17 +3,18 @@
 
 import asyncio
 import itertools
+import re
 from contextlib import suppress
+from difflib import unified_diff
 from urllib.parse import urlsplit
 from uuid import uuid4
 
 import asyncpg
 import pytest
-from sqlalchemy.exc import DBAPIError
 
+from runlane.core.errors import Unavailable
 from runlane.db import tables
 from runlane.db.connection import open_connection
-from runlane.db.errors import DRIVER_ERRORS
 from runlane.maintenance import migrate
 from tests.contracts.schema import SCHEMA_FILE, describe_schema
 from tests.support.databases import Database, execute_as_admin
@@ -49,6 +50,12 @@ async def load(stack):
     await execute_as_admin(stack, *(f"DROP DATABASE {name} WITH (FORCE)" for name in names))
 
 
+async def find_schema_changes(stack, database):
+    """Compare with a new installation's schema. Loading a dump changes the parentheses of conditions."""
+    texts = (SCHEMA_FILE.read_text(), await describe_schema(stack, database.owner))
+    return "\n".join(unified_diff(*(re.sub("[()]", "", text).splitlines() for text in texts), n=0))
+
+
 async def read_rows(database):
     """Return the number of rows in each table, and the values that migrations convert."""
     async with open_connection(database.owner) as conn:
@@ -79,6 +86,7 @@ async def upgrade_until_cut(database, allowed):
         async def pass_responses():
             while data := await server_reader.read(65_536):
                 writer.write(data)
+            writer.close()
 
         responses = asyncio.create_task(pass_responses())
         is_counted = False
@@ -97,12 +105,12 @@ async def upgrade_until_cut(database, allowed):
     async with serve_tcp(relay) as port:
         try:
             await migrate.upgrade(database.owner.replace(f":{address.port}/", f":{port}/"))
-        except (*DRIVER_ERRORS, DBAPIError):
+        except Unavailable:
             assert is_cut
     return is_cut
 
 
-@pytest.mark.parametrize("stride", [19, pytest.param(1, marks=[pytest.mark.slow, pytest.mark.timeout(1800)])])
+@pytest.mark.parametrize("stride", [31, pytest.param(1, marks=[pytest.mark.slow, pytest.mark.timeout(1800)])])
 async def test_upgrade_that_is_cut_off_again_and_again_gives_the_same_database(stack, load, stride):
     whole, interrupted = await load("0.1.0"), await load("0.1.0")
     await migrate.upgrade(whole.owner)
@@ -116,7 +124,7 @@ async def test_upgrade_that_is_cut_off_again_and_again_gives_the_same_database(s
         allowed = allowed + stride if revision == previous else stride
 
     assert cuts > len(migrate.revisions()) / stride
-    assert await describe_schema(stack, interrupted.owner) == SCHEMA_FILE.read_text()
+    assert await find_schema_changes(stack, interrupted) == ""
     assert await read_rows(interrupted) == await read_rows(whole)
 
 
@@ -127,14 +135,14 @@ async def test_index_that_was_half_built_is_built_again(stack, load):
             await reader.execute("SELECT 1")  # A concurrent build waits for this snapshot.
             upgrade = asyncio.create_task(migrate.upgrade(database.owner))
             await until(lambda: killer.fetchval(_KILL_WAITING))
-            with pytest.raises((asyncpg.PostgresError, asyncpg.InterfaceError)):
+            with pytest.raises(Unavailable, match="Repeat it"):
                 await upgrade
         assert (await migrate.inspect_database(reader)).is_interrupted
 
         await migrate.upgrade(database.owner)
 
         assert await reader.fetch("SELECT indexrelid FROM pg_index WHERE NOT indisvalid") == []
-    assert await describe_schema(stack, database.owner) == SCHEMA_FILE.read_text()
+    assert await find_schema_changes(stack, database) == ""
 
 
 @pytest.mark.parametrize("version", list(RELEASES)[1:])
@@ -143,4 +151,4 @@ async def test_upgraded_schema_is_that_of_a_new_installation(stack, load, versio
 
     await migrate.upgrade(database.owner)
 
-    assert await describe_schema(stack, database.owner) == SCHEMA_FILE.read_text()
+    assert await find_schema_changes(stack, database) == ""

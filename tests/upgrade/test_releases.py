@@ -23,6 +23,7 @@ from tests.support.waiting import until
 from tests.upgrade.dumps import FOLDER, Dump, fill
 from tests.upgrade.open_work import finish_work, serve_sites
 from tests.upgrade.releases import (
+    APPLICATION,
     RELEASES,
     SETTINGS,
     copy_application,
@@ -36,6 +37,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 OPEN_RUNS = "SELECT id FROM job_histories WHERE closed_at IS NULL"
 ALL_ARE_ADOPTED = "SELECT bool_and(owner IS NOT NULL) FROM job_histories WHERE closed_at IS NULL"
+CURRENT_RELEASE = "SELECT name FROM workspace_releases WHERE current_since IS NOT NULL"
+REVISION_OF_RUN = "SELECT split_part(release, '@', 2) FROM job_histories WHERE id = $1"
 IS_REPLACED = "SELECT workflows_replaced_at IS NOT NULL FROM upgrades"
 
 
@@ -45,13 +48,16 @@ def environments(tmp_path_factory):
 
 
 async def upgrade_and_finish(folder, release, installation):
+    """Return the number of the application's revisions. The same source must keep its own."""
     async with run_shop(folder, sys.executable) as new:
         await new.wait_for(IS_REPLACED)
         await new.wait_for(ALL_ARE_ADOPTED)
         changes = find_changes(installation.responses, await read_responses(new), release.version)
     async with serve_sites() as sites, run_shop(folder, sys.executable, release.modules) as new:
         await finish_work(new, installation.work, sites)
+        revisions = await new.pool.fetchval("SELECT count(DISTINCT revision) FROM workspace_releases")
     assert not changes, "\n".join(changes)
+    return revisions
 
 
 @pytest.mark.ci
@@ -72,7 +78,26 @@ async def test_stored_dump_opens_whole_and_its_work_finishes_once(release, tmp_p
 async def test_real_installation_opens_whole_and_its_work_finishes_once(release, tmp_path, environments):
     installation = await fill(tmp_path / "state", release, release.install(environments))
 
-    await upgrade_and_finish(tmp_path / "state", release, installation)
+    assert await upgrade_and_finish(tmp_path / "state", release, installation) == 1
+
+
+def rename_price(folder):
+    """Change a model so that reading a stored order would drop its price for the new field's default."""
+    module = copy_application(folder) / "shop_sagas.py"
+    module.write_text(
+        module.read_text()
+        .replace("    price: Decimal =", "    cents: Decimal =")
+        .replace("d.price", "d.cents")
+    )
+
+
+async def wait_for_misfit(version, loan, reason):
+    async def says_why():
+        run = await asyncio.to_thread(version.api.get, f"/v1/runs/{loan}")
+        return reason in run["status_text"]
+
+    await until(says_why, LIMIT_S, poll_s=0.5)
+    assert not [effect for effect in version.effects if effect.startswith("pay ")]
 
 
 @pytest.mark.ci
@@ -81,29 +106,46 @@ async def test_run_without_a_release_waits_for_code_that_reads_its_values_alike(
     dump = Dump.load("0.2.0")
     await dump.restore(folder)
     loan = dump.installation.work["shop_sagas"]["ada"]
-    module = copy_application(folder) / "shop_sagas.py"
-    original = module.read_text()
-    # Without a check, the stored price would be dropped for the default of the new field.
-    module.write_text(
-        original.replace("    price: Decimal =", "    cents: Decimal =").replace("d.price", "d.cents")
-    )
+    rename_price(folder)
 
     async with run_shop(folder, sys.executable, RELEASES["0.2.0"].modules) as new:
         await new.post(f"/runs/{loan}/steps/review/approve")
+        await wait_for_misfit(new, loan, "the run has no release")
 
-        async def explain():
-            return str(await asyncio.to_thread(new.api.get, f"/v1/runs/{loan}/pending-reasons"))
-
-        async def names_the_field():
-            return "price" in await explain()
-
-        await until(names_the_field, LIMIT_S, poll_s=0.5)
-        assert not [effect for effect in new.effects if effect.startswith("pay ")]
-
-    module.write_text(f"{original}\n# A third revision.\n")
+    shutil.copy(APPLICATION / "shop_sagas.py", copy_application(folder))
     async with run_shop(folder, sys.executable, RELEASES["0.2.0"].modules) as new:
         await new.wait_for_run(loan, "completed")
         assert new.effects["pay ada 9.90"] == 1
+
+
+@pytest.mark.ci
+async def test_rebuilt_old_release_serves_its_runs_without_becoming_current(tmp_path):
+    folder = tmp_path / "state"
+    dump = Dump.load("0.3.0")
+    await dump.restore(folder)
+    loan = dump.installation.work["shop_sagas"]["ada"]
+    modules = RELEASES["0.3.0"].modules
+    rename_price(folder)
+
+    async with run_shop(folder, sys.executable, modules) as new:
+        current = await new.pool.fetchval(CURRENT_RELEASE)
+        revision = await new.pool.fetchval(REVISION_OF_RUN, loan)
+        await new.post(f"/runs/{loan}/steps/review/approve")
+        await wait_for_misfit(new, loan, "price")
+
+        settings = {
+            "RUNLANE_WORK_APPS": ",".join(modules),
+            "SHOP_FOLDER": str(folder),
+            "APP_RELEASE": revision,
+        }
+        old_source = ("--app-dir", str(APPLICATION))
+        async with start_command(
+            folder, "worker", "queue", *old_source, env=stack_environment() | SETTINGS | settings
+        ):
+            await new.wait_for_run(loan, "completed")
+
+        assert new.effects["pay ada 9.90"] == 1
+        assert await new.pool.fetchval(CURRENT_RELEASE) == current
 
 
 async def list_workflows(folder):

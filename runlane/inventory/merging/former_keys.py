@@ -5,8 +5,8 @@
 finds its folder's listing, or if another tool reports it. A token that the site keeps renewing has the key of
 its previous value.
 
-Adoption happens when a scan next sees the weakness. A migration would miss what older processes write after
-it, and could not close the tickets of the copies.
+Adoption happens when a scan next sees the weakness. Only that scan shows what such a finding is about, and a
+migration could not close the tickets of the copies.
 """
 
 from collections import defaultdict

@@ -86,7 +86,8 @@ WHERE relowner = 'runlane'::regrole AND relkind IN ('r', 'p', 'S')
 
 -- Until 0.3.0, `commit` ran as runlane_system. What users have granted to that role outside Runlane's own tables goes to
 -- runlane_worker too. This happens only before the upgrade's migration, so that a later REVOKE lasts.
-SELECT to_regclass('public.work_kinds') IS NOT NULL AND to_regclass('public.worker_credentials') IS NULL AS is_upgrade \gset
+SELECT to_regclass('public.work_kinds') IS NOT NULL AND to_regclass('public.worker_credentials') IS NULL
+  AND to_regproc('public.runlane_version') IS NULL AS is_upgrade \gset
 \if :is_upgrade
 WITH own AS (
   -- A user's table may be in the schema public too, and have the same owner. So only this list tells them apart.
@@ -99,7 +100,8 @@ WITH own AS (
     job_error_logs, job_histories, job_results, jobs, knowledge_articles, knowledge_artifacts, knowledge_claims, knowledge_docs,
     knowledge_names, knowledge_nodes, knowledge_publications, knowledge_revisions, knowledge_settings, knowledge_slots,
     knowledge_subjects, lane_checkpoints, lane_inbox, lane_reports, members, notification_mutes, notification_rules,
-    notification_state, notifications, operations, outages, outbox, outbox_batches, outbox_batches_id_seq, outbox_default,
+    notification_state, notifications, notifications_seq, operations,
+    outages, outbox, outbox_batches, outbox_batches_id_seq, outbox_default,
     parked_units, passwords, pauses, pending_evidence, pending_matches, pending_scan_events, pending_summary_hosts,
     pending_summary_runs, pending_triggers, pending_triggers_id_seq, permission_groups, ports, process_heartbeats,
     project_assets, project_rules, projects, rate_shares, rate_waiters, rates, related_domains, release_tasks, release_workers,

@@ -44,6 +44,10 @@ _READING_OPTIONS: Final = {
     WorkflowTool.CHILD: "input",
 }
 """By tool, the option that names a step whose result the server itself reads."""
+_NO_RELEASE: Final = (
+    "The step's `signature` pins it to other types than this version has, and the run has no release that "
+    "shows whether its values fit."
+)
 _CHILD_RELEASE: Final = "child"
 """Stands for the release of a child that has yet to start. A real name has an `@`."""
 
@@ -267,7 +271,7 @@ class RunFit:
         if not task.types.parameters and self.has_other_types(step_id):
             raise Misfit("", "Runlane does not know the types of this version. Start one of its workers.")
         if self._run.release is None and self.has_other_types(step_id):
-            raise Misfit("", "The step's `signature` pins it to other types than this version has.")
+            raise Misfit("", _NO_RELEASE)
         reader = Reader()
         adaptation = self._bind(step_id, task, own, reader)
         wanted = task.parameters.fields
