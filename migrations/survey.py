@@ -4,7 +4,6 @@
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Final
-from uuid import UUID
 
 from runlane.db.connection import Connection
 
@@ -24,7 +23,7 @@ WHERE k.live_until > clock_timestamp() AND k.spec ->> 'application' <> '' ORDER 
 """
 # A run that has no release is listed under the applications that have its tasks.
 _RUNS: Final = """
-SELECT DISTINCT coalesce({release}, k.spec ->> 'application'), h.id
+SELECT DISTINCT coalesce({release}, k.spec ->> 'application'), h.id::text
 FROM job_histories h JOIN run_steps s ON s.run_id = h.id LEFT JOIN work_kinds k ON k.name = s.task
 WHERE (h.closed_at IS NULL OR {owes_compensation}) AND s.task IS NOT NULL
   AND coalesce({release}, k.spec ->> 'application') <> '' ORDER BY 1, 2
@@ -38,7 +37,7 @@ class CodeInUse:
     name: str
     """`APPLICATION@REVISION`, or only the application if it has no releases."""
     workers: list[str] = field(default_factory=list)
-    runs: list[UUID] = field(default_factory=list)
+    runs: list[str] = field(default_factory=list)
     """Those that it has started, and that are open or owe a compensation."""
 
 
@@ -67,7 +66,7 @@ async def list_code_in_use(conn: Connection) -> list[CodeInUse]:
     workers: dict[str, list[str]] = defaultdict(list)
     for name, worker in await conn.fetch(_WORKERS.format(memberships=memberships)):
         workers[name].append(worker)
-    runs: dict[str, list[UUID]] = defaultdict(list)
+    runs: dict[str, list[str]] = defaultdict(list)
     for name, run_id in await conn.fetch(runs_sql):
         runs[name].append(run_id)
     return [CodeInUse(name, workers[name], runs[name]) for name in sorted({*workers, *runs})]

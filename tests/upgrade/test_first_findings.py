@@ -203,12 +203,14 @@ async def rescan_next_build(new: Version, servers: Servers) -> None:
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(("version", "copies"), [("0.1.0", 1), ("0.2.0", 0)])
-async def test_findings_keep_their_triage_and_tickets(version: str, copies: int, tmp_path: Path) -> None:
+async def test_findings_keep_their_triage_and_tickets(
+    version: str, copies: int, tmp_path: Path, environments: Path
+) -> None:
     """`copies` is the number of findings that the release doubles when a script gets a new hash."""
     folder = tmp_path / "state"
     settings = SETTINGS | {"RUNLANE_WORK_APP_DIR": str(tmp_path)}
     async with open_servers() as servers:
-        async with run_up(folder, RELEASES[version].install(tmp_path), **settings) as old:
+        async with run_up(folder, RELEASES[version].install(environments), **settings) as old:
             await scan_and_triage(old, servers)
             assert len(await find(old, "/cart-")) == 1 + copies
             triage = await read_triage(old)

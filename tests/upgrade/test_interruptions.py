@@ -7,7 +7,6 @@ import re
 from contextlib import suppress
 from difflib import unified_diff
 from urllib.parse import urlsplit
-from uuid import uuid4
 
 import asyncpg
 import pytest
@@ -17,10 +16,8 @@ from runlane.db import tables
 from runlane.db.connection import open_connection
 from runlane.maintenance import migrate
 from tests.contracts.schema import SCHEMA_FILE, describe_schema
-from tests.support.databases import Database, execute_as_admin
 from tests.support.tcp import serve_tcp
 from tests.support.waiting import until
-from tests.upgrade.dumps import Dump
 from tests.upgrade.releases import RELEASES
 
 pytestmark = pytest.mark.integration
@@ -33,21 +30,6 @@ _VALUES = """
 SELECT payload::text FROM work_item_details UNION ALL SELECT result::text FROM jobs
 UNION ALL SELECT arguments_hash::text FROM work_items ORDER BY 1
 """
-
-
-@pytest.fixture
-async def load(stack):
-    """Provide a function that loads a release's dump into a new database."""
-    names = []
-
-    async def load_dump(version):
-        names.append(f"t_{uuid4().hex[:12]}")
-        await execute_as_admin(stack, f"CREATE DATABASE {names[-1]} OWNER runlane")
-        await Dump.load(version).load_into(stack, names[-1])
-        return Database.named(stack, names[-1])
-
-    yield load_dump
-    await execute_as_admin(stack, *(f"DROP DATABASE {name} WITH (FORCE)" for name in names))
 
 
 async def find_schema_changes(stack, database):

@@ -42,11 +42,6 @@ REVISION_OF_RUN = "SELECT split_part(release, '@', 2) FROM job_histories WHERE i
 IS_REPLACED = "SELECT workflows_replaced_at IS NOT NULL FROM upgrades"
 
 
-@pytest.fixture(scope="module")
-def environments(tmp_path_factory):
-    return tmp_path_factory.mktemp("releases")
-
-
 async def upgrade_and_finish(folder, release, installation):
     """Return the number of the application's revisions. The same source must keep its own."""
     async with run_shop(folder, sys.executable) as new:

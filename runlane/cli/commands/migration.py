@@ -108,7 +108,7 @@ async def inspect_installation(settings: Settings) -> tuple[DatabaseState, list[
 def describe_rebuilds(in_use: Sequence[CodeInUse], image_by_host: Mapping[str, str]) -> str:
     lines = ["The workers of these applications need this version of Runlane. Rebuild their images with it:"]
     for code in in_use:
-        runs = [str(run_id) for run_id in code.runs[:MAX_LISTED_RUNS]]
+        runs = code.runs[:MAX_LISTED_RUNS]
         if unlisted := len(code.runs) - len(runs):
             runs.append(f"and {unlisted} more, which `runlane admin migrate --check --json` lists")
         lines.append(f"  {code.name}")
