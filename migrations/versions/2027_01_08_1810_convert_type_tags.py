@@ -97,7 +97,7 @@ def _read(stored: Any) -> tuple[Any, Any]:
         return [plain for plain, _ in members], [part for _, part in members]
     if not isinstance(stored, dict):
         return stored, stored
-    name = stored.get(_TAG)
+    name = stored.get(_TAG, "")
     if _TAG not in stored or name == "dict":
         pairs = [(_read(key), _read(each)) for key, each in (stored["value"] if name else stored.items())]
         plain = {_name_key(key): each for (key, _), (each, _) in pairs}

@@ -58,8 +58,8 @@ def migrate(
         return
     if as_json:
         print_json(result)
-    elif in_use:
-        note(describe_rebuilds(in_use, image_by_host))
+    else:
+        print_rebuilds(in_use, image_by_host)
     problem = f"The database has not been migrated to Runlane {own_version()}."
     if state.is_interrupted:
         problem = "An upgrade was interrupted. No version can run until you repeat it or restore the backup."
@@ -105,18 +105,19 @@ async def inspect_installation(settings: Settings) -> tuple[DatabaseState, list[
         return state, [] if state.is_current or state.is_empty else await list_code_in_use(conn)
 
 
-def describe_rebuilds(in_use: Sequence[CodeInUse], image_by_host: Mapping[str, str]) -> str:
-    lines = ["The workers of these applications need this version of Runlane. Rebuild their images with it:"]
+def print_rebuilds(in_use: Sequence[CodeInUse], image_by_host: Mapping[str, str]) -> None:
+    if in_use:
+        note("The workers of these applications need this version of Runlane. Rebuild their images with it:")
     for code in in_use:
-        runs = code.runs[:MAX_LISTED_RUNS]
-        if unlisted := len(code.runs) - len(runs):
-            runs.append(f"and {unlisted} more, which `runlane admin migrate --check --json` lists")
-        lines.append(f"  {code.name}")
+        note(f"  {code.name}")
         if images := _list_images(code, image_by_host):
-            lines.append(f"    Images:          {', '.join(images)}")
-        lines.append(f"    Online workers:  {', '.join(code.workers) or 'none'}")
-        lines.append(f"    Unfinished runs: {f'\n{"":21}'.join(runs) or 'none'}")
-    return "\n".join(lines)
+            note(f"    Images:          {', '.join(images)}")
+        note(f"    Online workers:  {', '.join(code.workers) or 'none'}")
+        note(f"    Unfinished runs: {len(code.runs)}")
+        for run_id in code.runs[:MAX_LISTED_RUNS]:
+            note(f"      {run_id}")
+        if len(code.runs) > MAX_LISTED_RUNS:
+            note("      `runlane admin migrate --check --json` lists the others.")
 
 
 def _parse_image(text: str) -> tuple[str, str]:
