@@ -1,6 +1,5 @@
 """Validation of the arguments of `runlane scan`, which happens before anything is started."""
 
-import codecs
 import json
 import os
 import re
@@ -23,6 +22,7 @@ from runlane.core.addresses import parse_address
 from runlane.core.errors import Invalid
 from runlane.core.hosts import MAX_NETWORK_ADDRESSES, format_endpoint
 from runlane.core.severities import RecordSeverity
+from runlane.core.text_files import decode_text
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.reports.baseline import Baseline
 from runlane.reports.formats import ReportFormat
@@ -229,7 +229,7 @@ def _read_list(value: str, name: str) -> str:
             data = file.read(MAX_LIST_BYTES + 1)
         if len(data) > MAX_LIST_BYTES:
             raise _usage(f"Cannot read {name}: it has more than {MAX_LIST_BYTES} bytes. Split it up.")
-        return data.decode("utf-16" if data.startswith(codecs.BOM_UTF16_LE) else "utf-8-sig")
+        return decode_text(data, errors="strict")
     except OSError as error:
         raise _usage(f"Cannot read {name}: {error.strerror}. Check the path.") from error
     except UnicodeDecodeError as error:

@@ -1,6 +1,5 @@
 """Parsing of zone files and of plain lists of hosts."""
 
-import codecs
 import io
 import re
 from typing import Any, Final, cast
@@ -14,6 +13,7 @@ import dns.zonefile
 
 from runlane.core.errors import Invalid
 from runlane.core.hosts import MalformedHost
+from runlane.core.text_files import decode_text
 from runlane.inventory.sources.model import ERROR_CODE, HOST, MAX_RECORDS, UNREADABLE, Record, normalize
 
 _NO_ORIGIN: Final = dns.name.from_text("origin.invalid")
@@ -55,8 +55,7 @@ class _Collector:
 
 def decode(content: bytes) -> str:
     """Decode UTF-8, or UTF-16 with a byte order mark. Raise `Invalid` for a binary file."""
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
+    text = decode_text(content)
     if "\0" in text:
         raise Invalid("The file is binary or has an unknown encoding. Save it as UTF-8.", code=ERROR_CODE)
     return text

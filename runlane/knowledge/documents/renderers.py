@@ -3,7 +3,6 @@
 All functions raise `MalformedDocument` for a document that cannot be read or exceeds a limit.
 """
 
-import codecs
 import io
 import re
 import textwrap
@@ -11,6 +10,7 @@ from dataclasses import dataclass, replace
 from html.parser import HTMLParser
 from typing import Final
 
+from runlane.core.text_files import WINDOWS_WESTERN, decode_text
 from runlane.knowledge.documents import readers
 from runlane.knowledge.model import MAX_NODES, DocumentFormat, MalformedDocument, Metadata, Node, one_line
 
@@ -38,16 +38,11 @@ def decode(content: bytes) -> str:
     """Decode a document's bytes to text.
 
     A byte order mark selects the encoding if there is one. Otherwise UTF-8 is tried first, then the charset
-    declared in the HTML, then Windows-1252.
+    declared in the HTML or else Windows-1252, and then a guess.
     """
     declared = re.search(rb"charset=[\"']?([\w-]{1,30})", content[:1024])
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    for encoding in ("utf-16" if is_utf16 else "utf-8-sig", declared[1].decode() if declared else "cp1252"):
-        try:
-            return content.decode(encoding).replace("\r\n", "\n")
-        except UnicodeError, LookupError:
-            continue
-    return content.decode(errors="replace")
+    legacy = declared[1].decode() if declared else WINDOWS_WESTERN
+    return decode_text(content, legacy=legacy).replace("\r\n", "\n")
 
 
 def detect_format(content: bytes, uri: str) -> DocumentFormat | None:

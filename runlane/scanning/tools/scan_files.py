@@ -3,7 +3,6 @@
 A syntax error makes the whole file invalid. A well-formed record that cannot be used is rejected on its own.
 """
 
-import codecs
 import json
 import re
 from collections import Counter
@@ -17,6 +16,7 @@ from xml.etree.ElementTree import Element
 
 from runlane.core.errors import Invalid, TooLarge
 from runlane.core.hosts import MalformedHost, is_under, normalize_name
+from runlane.core.text_files import WINDOWS_WESTERN, decode_text
 from runlane.scanning.tools import RECORD_PARSERS, manual_findings
 from runlane.scanning.tools.adapters import httpx, nmap_xml, nuclei
 from runlane.scanning.tools.adapters.adapter import RawRecord
@@ -125,11 +125,9 @@ def read_scan_file(content: bytes, scan_format: ScanFormat | None = None) -> Sca
         Invalid: `import.malformed` with the line number, or `import.format` if detection fails.
         TooLarge: The file has too many records.
     """
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell's redirection
-    text = content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
+    text = decode_text(content)
     if scan_format is ScanFormat.CSV or (scan_format is None and manual_findings.is_csv(text)):
-        is_legacy = not is_utf16 and text.encode() != content.removeprefix(codecs.BOM_UTF8)  # Excel's default
-        return _read_csv(content.decode("cp1252", errors="replace") if is_legacy else text)
+        return _read_csv(decode_text(content, legacy=WINDOWS_WESTERN))
     start = _skip_blank(text, 0)
     if start == len(text):
         return ScanFile(scan_format)
