@@ -5,15 +5,10 @@ from typing import Final
 
 from redis.exceptions import RedisError
 
-from runlane.core.backoff import Backoff
 from runlane.db import errors
 
 INITIAL_RETRY_DELAY: Final = timedelta(milliseconds=250)
 MAX_RETRY_DELAY: Final = timedelta(seconds=5)
-
-
-def new_backoff() -> Backoff:
-    return Backoff(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY)
 
 
 def is_transient(error: BaseException) -> bool:

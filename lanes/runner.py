@@ -8,10 +8,11 @@ from typing import Final
 
 import structlog
 
+from lanes import outages
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.consumer.sink import Sink
 from lanes.metrics import collect_bus_metrics
-from lanes.outages import is_transient, new_backoff
+from lanes.outages import is_transient
 from lanes.relays.outbox import RelayConfig, run_relay
 from lanes.sinks.audit import AuditSink
 from lanes.sinks.integrations import IntegrationsSink
@@ -24,6 +25,7 @@ from lanes.tasks.outage_monitor import run_outage_monitor
 from lanes.tasks.summaries import run_summaries
 from lanes.tasks.triggers import run_triggers
 from runlane.bridge.bus import stream
+from runlane.core.backoff import Backoff
 from runlane.core.errors import Invalid
 from runlane.core.tasks import run_supervised
 from runlane.db.connection import STALL_SETTINGS, Pool, open_pool
@@ -110,4 +112,11 @@ async def supervise(name: str, task: BackgroundTask, stop: asyncio.Event, pool: 
     """
     run = partial(task, stop)
     report = partial(report_loop_failure, pool) if pool else None
-    await run_supervised(name, run, stop, backoff=new_backoff(), is_transient=is_transient, on_failure=report)
+    await run_supervised(
+        name,
+        run,
+        stop,
+        backoff=Backoff(outages.INITIAL_RETRY_DELAY, outages.MAX_RETRY_DELAY),
+        is_transient=is_transient,
+        on_failure=report,
+    )

@@ -21,19 +21,20 @@ import structlog
 from prometheus_client import Histogram
 from redis.asyncio import Redis
 
+from lanes import outages
 from lanes.consumer.counters import LaneCounters
 from lanes.consumer.dead_letters import DeadLetterWriter
 from lanes.consumer.entries import LaneMessage, classify_entry, consecutive_prefix, reject_sequence
 from lanes.consumer.redrive import Redriver
 from lanes.consumer.sink import Sink
-from lanes.outages import is_lock_lost, is_outage, is_transient, new_backoff
+from lanes.outages import is_lock_lost, is_outage, is_transient
 from lanes.publish_cache import CachedEvents, PublishCache
 from runlane.bridge.bus import checkpoints, outbox, stream
 from runlane.bridge.bus.checkpoints import LanePosition
 from runlane.bridge.bus.retries import FailureTracker
 from runlane.bridge.bus.stream import StreamEntry
 from runlane.bridge.events import EVENT_POLICY, BusEvent, is_subscribed
-from runlane.core.backoff import pause
+from runlane.core.backoff import Backoff, pause
 from runlane.db.connection import Connection
 from runlane.db.parking import describe_error
 from runlane.telemetry import health
@@ -135,7 +136,7 @@ class LaneConsumer(ABC):
 
         If the sink fails, the event is retried. If PostgreSQL or Redis is down, this raises the error.
         """
-        backoff = new_backoff()
+        backoff = Backoff(outages.INITIAL_RETRY_DELAY, outages.MAX_RETRY_DELAY)
         while not stop.is_set():
             if self._has_requests:
                 await self._redriver.poll()

@@ -1,11 +1,21 @@
-"""Exponential back-off with jitter, and an interruptible sleep."""
+"""Exponential back-off with jitter, an interruptible sleep, and the retry loop that uses both."""
 
 import asyncio
+import math
 import random
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import timedelta
+from typing import Final
 
 MAX_DOUBLINGS = 16
 """Caps the exponent so that the multiplication cannot overflow."""
+
+WIDE_JITTER: Final = (0.5, 1.0)
+"""For the many workers of one server, which must not all reconnect at the same moment."""
+
+
+class Stopped(Exception):
+    """`retry` was asked to stop before an attempt succeeded."""
 
 
 def exponential_delay(failures: int, initial: timedelta, maximum: timedelta) -> timedelta:
@@ -21,12 +31,19 @@ class Backoff:
     """
 
     def __init__(
-        self, initial: timedelta, maximum: timedelta, jitter: tuple[float, float] = (0.8, 1.2)
+        self,
+        initial: timedelta = timedelta(milliseconds=100),
+        maximum: timedelta = timedelta(seconds=10),
+        jitter: tuple[float, float] = (0.8, 1.2),
     ) -> None:
         self._initial = initial
         self._maximum = maximum
         self._jitter = jitter
         self._failures = 0
+
+    def __iter__(self) -> Iterator[timedelta]:
+        while True:
+            yield self.next()
 
     def next(self) -> timedelta:
         """Count a failure and return the delay before the next attempt."""
@@ -56,3 +73,43 @@ async def pause(duration: timedelta, *events: asyncio.Event) -> bool:
         for waiter in waiters:
             waiter.cancel()
     return bool(done)
+
+
+async def retry[ResultT](
+    call: Callable[[], Awaitable[ResultT]],
+    errors: type[Exception] | tuple[type[Exception], ...],
+    delays: Iterable[timedelta],
+    *,
+    only_if: Callable[[Exception], bool] = lambda _: True,
+    timeout_s: float = math.inf,
+    on_retry: Callable[[Exception, timedelta], None] | None = None,
+    stop: asyncio.Event | None = None,
+) -> ResultT:
+    """Repeat `call` while it raises one of `errors`, and return its result.
+
+    Args:
+        call: Makes one attempt.
+        errors: The errors to retry. Others are raised at once.
+        delays: The pauses between attempts, such as a `Backoff`. When they run out, the error is raised.
+        only_if: Narrows `errors`.
+        timeout_s: The error is raised if the next attempt would start later than this after the first.
+        on_retry: Receives the error and the delay before each pause.
+        stop: Ends a pause, but does not interrupt an attempt.
+
+    Raises:
+        Stopped: `stop` was set before an attempt succeeded.
+    """
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + timeout_s
+    remaining = iter(delays)
+    while not (stop and stop.is_set()):
+        try:
+            return await call()
+        except errors as error:
+            delay = next(remaining, None) if only_if(error) else None
+            if delay is None or clock() + delay.total_seconds() > deadline:
+                raise
+            if on_retry:
+                on_retry(error, delay)
+        await (pause(delay, stop) if stop else asyncio.sleep(delay.total_seconds()))
+    raise Stopped

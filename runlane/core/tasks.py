@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from datetime import timedelta
 from typing import Final
 
 import structlog
@@ -11,8 +10,6 @@ from runlane.core.backoff import Backoff, pause
 
 log = structlog.get_logger(__name__)
 
-INITIAL_RETRY_DELAY: Final = timedelta(milliseconds=100)
-MAX_RETRY_DELAY: Final = timedelta(seconds=10)
 STABLE_AFTER_S: Final = 30.0
 """A task that ran for this long before it failed restarts with the initial delay."""
 
@@ -34,8 +31,10 @@ async def unless_stopped[ResultT](step: Awaitable[ResultT], stop: asyncio.Event)
         stopped.cancel()
 
 
-def new_backoff() -> Backoff:
-    return Backoff(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY)
+def raise_if_cancelled(error: Exception) -> None:
+    """Raise `CancelledError` if `error` has replaced this task's cancellation, as a failed rollback does."""
+    if (task := asyncio.current_task()) and task.cancelling():
+        raise asyncio.CancelledError from error
 
 
 async def run_supervised(
@@ -54,7 +53,7 @@ async def run_supervised(
     only for start-up checks. Other errors are logged. Unless `is_transient` returns True, they get a
     traceback and are passed to `on_failure` with `name`. That function must not raise.
     """
-    stop, backoff = stop or asyncio.Event(), backoff or new_backoff()
+    stop, backoff = stop or asyncio.Event(), backoff or Backoff()
     clock = asyncio.get_running_loop().time
     while not stop.is_set():
         started = clock()
@@ -63,8 +62,7 @@ async def run_supervised(
         except fatal:
             raise
         except Exception as error:
-            if (task := asyncio.current_task()) and task.cancelling():
-                raise asyncio.CancelledError from error  # A failed cleanup replaced the cancellation.
+            raise_if_cancelled(error)
             if is_transient(error):
                 log.warning("task_interrupted", task=name, error=str(error), error_type=type(error).__name__)
             else:

@@ -9,7 +9,7 @@ from typing import Final
 import asyncpg
 import structlog
 
-from runlane.core.backoff import Backoff, pause
+from runlane.core.backoff import Backoff, Stopped, retry
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Connection, open_connection
 from runlane.db.errors import DRIVER_ERRORS
@@ -57,17 +57,18 @@ async def wait_for_schema(url: str, stop: asyncio.Event) -> bool:
 async def retry_check(check: Callable[[], Awaitable[None]], stop: asyncio.Event) -> bool:
     """Retry a schema check until it passes, logging each failure. Return False if `stop` is set first."""
     backoff = Backoff(_MIN_RETRY_DELAY, _MAX_RETRY_DELAY)
-    while not stop.is_set():
-        try:
-            await check()
-        except Unavailable as error:
-            log.warning(error.code.replace(".", "_"), detail=error.detail)
-        except DRIVER_ERRORS as error:
-            log.warning("server_unavailable", server="postgresql", error=str(error)[:200])
-        else:
-            return True
-        await pause(backoff.next(), stop)
-    return False
+    try:
+        await retry(check, (Unavailable, *DRIVER_ERRORS), backoff, on_retry=_log_failure, stop=stop)
+    except Stopped:
+        return False
+    return True
+
+
+def _log_failure(error: Exception, _delay: timedelta) -> None:
+    if isinstance(error, Unavailable):
+        log.warning(error.code.replace(".", "_"), detail=error.detail)
+    else:
+        log.warning("server_unavailable", server="postgresql", error=str(error)[:200])
 
 
 async def _connect_and_check(url: str) -> None:

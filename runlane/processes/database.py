@@ -1,6 +1,5 @@
 """How a long-running process connects to PostgreSQL, and reports that connection in its readiness check."""
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
 from datetime import timedelta
@@ -10,7 +9,8 @@ from typing import Final
 import asyncpg
 import structlog
 
-from runlane.core.backoff import Backoff
+from runlane.core.backoff import Backoff, retry
+from runlane.core.tasks import raise_if_cancelled
 from runlane.db.connection import Pool, open_pool
 from runlane.db.errors import DRIVER_ERRORS, is_transient
 from runlane.maintenance.db_health import is_writable
@@ -50,21 +50,18 @@ async def retry_forever[ResultT](
     *,
     only_if: Callable[[Exception], bool] = lambda _: True,
 ) -> ResultT:
+    """Repeat a step until `server` is available, logging each failure."""
+
+    def should_retry(error: Exception) -> bool:
+        raise_if_cancelled(error)
+        return only_if(error)
+
+    def report(error: Exception, delay: timedelta) -> None:
+        retry_s = round(delay.total_seconds(), 2)
+        log.warning("server_unavailable", server=server, error=str(error)[:200], retry_s=retry_s)
+
     backoff = Backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
-    while True:
-        try:
-            return await step()
-        except errors as error:
-            # The rollback of a cancelled transaction can fail, and its error then replaces the cancellation.
-            if (task := asyncio.current_task()) and task.cancelling():
-                raise asyncio.CancelledError from error
-            if not only_if(error):
-                raise
-            pause_s = backoff.next().total_seconds()
-            log.warning(
-                "server_unavailable", server=server, error=str(error)[:200], retry_s=round(pause_s, 2)
-            )
-            await asyncio.sleep(pause_s)
+    return await retry(step, errors, backoff, only_if=should_retry, on_retry=report)
 
 
 def monitor_database(pool: Pool) -> AbstractContextManager[None]:

@@ -6,8 +6,10 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Final
 
+from runlane.core.backoff import retry
 from runlane.scanning.probes.banners import decode_banner
 from runlane.scanning.probes.egress import Egress
 from runlane.scanning.probes.proofs import Endpoint, Turn, prove_dialogue
@@ -127,11 +129,7 @@ def raise_if_busy(reply: bytes) -> None:
 
 
 async def retry_while_busy[T](attempt: Callable[[], Awaitable[T]]) -> T:
-    for delay_s in BUSY_DELAYS_S:
-        with suppress(Busy):
-            return await attempt()
-        await asyncio.sleep(delay_s)
-    return await attempt()
+    return await retry(attempt, Busy, (timedelta(seconds=each) for each in BUSY_DELAYS_S))
 
 
 async def run_exchanges(service: TcpService, check: Check) -> str | None:

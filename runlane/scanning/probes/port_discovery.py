@@ -12,8 +12,11 @@ import socket
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from datetime import timedelta
+from itertools import repeat
 from typing import Final
 
+from runlane.core.backoff import retry
 from runlane.core.rate import ADDRESS_PORT_RATE_PER_S
 from runlane.scanning.probes.egress import Egress, finish_connection
 
@@ -161,10 +164,9 @@ class PortDiscovery:
 
 async def retry_exhausted(connect: Callable[[], Awaitable[socket.socket]]) -> socket.socket:
     """Call `connect`, and repeat the call for as long as the process lacks file descriptors or buffers."""
-    while True:
-        try:
-            return await connect()
-        except OSError as error:
-            if error.errno not in _EXHAUSTED_ERRNOS:
-                raise
-        await asyncio.sleep(EXHAUSTED_RETRY_S)
+    delays = repeat(timedelta(seconds=EXHAUSTED_RETRY_S))
+    return await retry(connect, OSError, delays, only_if=_is_exhausted)
+
+
+def _is_exhausted(error: Exception) -> bool:
+    return isinstance(error, OSError) and error.errno in _EXHAUSTED_ERRNOS

@@ -22,7 +22,7 @@ from aiohttp.http import HttpProcessingError
 from yarl import URL
 
 from runlane.core import names
-from runlane.core.backoff import Backoff
+from runlane.core.backoff import WIDE_JITTER, Backoff, retry
 from runlane.core.errors import (
     Conflict,
     Defect,
@@ -65,8 +65,7 @@ _MAX_RESPONSE_BYTES: Final = 64 * 1024 * 1024
 _MAX_UNSTREAMED_BYTES: Final = 65_536
 """Larger request bodies are sent in chunks, so that they do not block the event loop."""
 
-_INITIAL_DELAY: Final = timedelta(milliseconds=100)
-_MAX_DELAY: Final = timedelta(seconds=5)
+MAX_RETRY_DELAY: Final = timedelta(seconds=5)
 
 _ERRORS_BY_STATUS: Final[Mapping[int, type[Refused]]] = {
     401: Unauthenticated,
@@ -277,21 +276,8 @@ async def retry_while_unavailable[ResultT](
         Unavailable: The timeout has expired.
         Refused: The API rejected the request.
     """
-    deadline = asyncio.get_running_loop().time() + timeout_s
-    backoff = new_backoff()
-    while True:
-        try:
-            return await call()
-        except Unavailable:
-            pause_s = backoff.next().total_seconds()
-            if asyncio.get_running_loop().time() + pause_s > deadline:
-                raise
-            await asyncio.sleep(pause_s)
-
-
-def new_backoff(max_delay: timedelta = _MAX_DELAY) -> Backoff:
-    """Create a retry back-off with wide jitter, so that workers do not all reconnect at the same moment."""
-    return Backoff(_INITIAL_DELAY, max_delay, jitter=(0.5, 1.0))
+    backoff = Backoff(maximum=MAX_RETRY_DELAY, jitter=WIDE_JITTER)
+    return await retry(call, Unavailable, backoff, timeout_s=timeout_s)
 
 
 def _open_session(timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:

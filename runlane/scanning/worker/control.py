@@ -11,10 +11,11 @@ from typing import Final
 
 import structlog
 
+from runlane.core.backoff import WIDE_JITTER, Backoff
 from runlane.core.errors import Unavailable
 from runlane.scanning.protocol import HeartbeatRequest
 from runlane.scanning.worker.activity import ActiveBatches
-from runlane.scanning.worker.client import WorkerApi, new_backoff
+from runlane.scanning.worker.client import WorkerApi
 from runlane.scanning.worker.credentials import TokenRotator
 from runlane.scanning.worker.fingerprint_file import FingerprintFile
 from runlane.scanning.worker.poller import QueuePoller
@@ -50,7 +51,7 @@ class ControlChannel:
 
         The API also takes the open connection as a sign that this worker is online.
         """
-        backoff = new_backoff(_MAX_RECONNECT_DELAY)
+        backoff = Backoff(maximum=_MAX_RECONNECT_DELAY, jitter=WIDE_JITTER)
         while True:
             try:
                 async for message in self.api.stream():

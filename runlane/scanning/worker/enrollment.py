@@ -12,10 +12,11 @@ from typing import Final
 import structlog
 
 from runlane.core import names
+from runlane.core.backoff import WIDE_JITTER, Backoff
 from runlane.core.errors import Conflict, Refused, Unauthenticated, Unavailable
 from runlane.scanning.protocol import JoinRequest, JoinResponse
 from runlane.scanning.tools.checks import get_release
-from runlane.scanning.worker.client import WorkerApi, new_backoff
+from runlane.scanning.worker.client import WorkerApi
 from runlane.scanning.worker.config import ScanSettings
 from runlane.scanning.worker.credentials import SavedCredential, load_credential, save_credential
 
@@ -40,7 +41,7 @@ async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> Join
     Raises:
         JoinFailed: The API rejected the worker.
     """
-    backoff = new_backoff(_MAX_RETRY_DELAY)
+    backoff = Backoff(maximum=_MAX_RETRY_DELAY, jitter=WIDE_JITTER)
     credential = load_credential(settings.state_dir)
     while True:
         secret = credential.token if credential is not None else settings.enrollment_key

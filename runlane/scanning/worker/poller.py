@@ -19,13 +19,13 @@ from temporalio.worker import FixedSizeSlotSupplier, Worker, WorkerTuner
 
 from runlane.clients import temporal
 from runlane.core import names
-from runlane.core.backoff import pause
+from runlane.core.backoff import WIDE_JITTER, Backoff, pause
 from runlane.core.config import TemporalConfig
 from runlane.core.proxies import find_proxy
 from runlane.core.tasks import StoppedDuringStartup, unless_stopped
 from runlane.scanning.protocol import AssignedQueue
 from runlane.scanning.worker.activity import ScanActivities
-from runlane.scanning.worker.client import new_backoff
+from runlane.scanning.worker.client import MAX_RETRY_DELAY
 from runlane.scanning.worker.credentials import CurrentToken
 from runlane.scanning.worker.enrollment import JoinFailed
 from runlane.scanning.worker.slots import BatchSlots
@@ -76,7 +76,7 @@ async def connect(gateway: GatewayConfig, stop: asyncio.Event, *, is_joining: bo
         JoinFailed: The worker `is_joining`, and cannot trust the gateway's certificate. A worker that is
             already running keeps trying instead, so that its batches can finish.
     """
-    backoff = new_backoff()
+    backoff = Backoff(maximum=MAX_RETRY_DELAY, jitter=WIDE_JITTER)
     while not stop.is_set():
         try:
             connecting = temporal.connect(
@@ -161,7 +161,7 @@ class QueuePoller:
     async def _serve_queue(
         self, client: Client, queue: AssignedQueue, stop: asyncio.Event, group: asyncio.TaskGroup
     ) -> None:
-        backoff = new_backoff()
+        backoff = Backoff(maximum=MAX_RETRY_DELAY, jitter=WIDE_JITTER)
         renewal = self._renewals[queue.toolset]
         while not stop.is_set():
             renewal.clear()

@@ -13,7 +13,7 @@ import structlog
 
 from runlane.bridge.events.payloads.work import ApplicationEmitted
 from runlane.core import names
-from runlane.core.tasks import new_backoff
+from runlane.core.backoff import Backoff
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_timeout, is_unavailable
 from runlane.work import application_events
@@ -72,7 +72,7 @@ class Committer:
         Raises:
             Exception: A requested write or new work item failed. The transaction was rolled back.
         """
-        backoff, transactions = new_backoff(), 0
+        backoff, transactions = Backoff(), 0
         while True:
             ref, is_connected = item.claimed.ref, False
             try:

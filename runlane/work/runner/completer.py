@@ -12,8 +12,8 @@ from typing import Final
 import structlog
 from asyncpg import LockNotAvailableError
 
+from runlane.core.backoff import Backoff
 from runlane.core.errors import RunlaneError
-from runlane.core.tasks import new_backoff
 from runlane.db import parking
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_data_error, is_timeout, is_transient
@@ -66,7 +66,7 @@ class BatchCompleter:
 
         Repeating a write whose response was lost is harmless.
         """
-        backoff = new_backoff()
+        backoff = Backoff()
         batch_size = MAX_BATCH_SIZE
         while True:
             await self._not_empty.wait()

@@ -1,9 +1,12 @@
-"""Exponential back-off and the interruptible sleep."""
+"""Exponential back-off, the interruptible sleep and the retry loop."""
 
 import asyncio
 from datetime import timedelta
+from unittest.mock import AsyncMock
 
-from runlane.core.backoff import Backoff, pause
+import pytest
+
+from runlane.core.backoff import Backoff, Stopped, pause, retry
 
 NO_JITTER = (1.0, 1.0)
 INITIAL = timedelta(seconds=1)
@@ -44,3 +47,43 @@ async def test_pause_returns_true_when_any_event_is_set() -> None:
 
 async def test_pause_returns_false_on_timeout() -> None:
     assert not await pause(timedelta(milliseconds=1), asyncio.Event())
+
+
+async def test_retry_reports_each_failure_and_returns_the_result():
+    call = AsyncMock(side_effect=[OSError("first"), OSError("second"), "done"])
+    reported = []
+
+    result = await retry(
+        call, OSError, [timedelta(0)] * 2, on_retry=lambda error, _: reported.append(str(error))
+    )
+
+    assert (result, reported) == ("done", ["first", "second"])
+
+
+@pytest.mark.parametrize(
+    ("delays", "options", "attempts"),
+    [
+        ([timedelta(0)] * 2, {}, 3),
+        ([timedelta(0)], {"only_if": lambda _: False}, 1),
+        ([timedelta(0), timedelta(hours=1)], {"timeout_s": 60}, 2),
+    ],
+    ids=["no delay left", "permanent error", "timeout"],
+)
+async def test_retry_gives_up_with_the_last_error(delays, options, attempts):
+    call = AsyncMock(side_effect=OSError("away"))
+
+    with pytest.raises(OSError, match="away"):
+        await retry(call, OSError, delays, **options)
+
+    assert call.await_count == attempts
+
+
+async def test_stop_interrupts_the_pause_of_a_retry():
+    stop = asyncio.Event()
+    call = AsyncMock(side_effect=OSError)
+    asyncio.get_running_loop().call_soon(stop.set)
+
+    with pytest.raises(Stopped):
+        await retry(call, OSError, [timedelta(hours=1)], stop=stop)
+
+    assert call.await_count == 1
