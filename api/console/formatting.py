@@ -9,6 +9,8 @@ from urllib.parse import parse_qs, urlencode
 import orjson
 from markupsafe import Markup, escape
 
+from runlane_sdk._values.text import shorten
+
 # Control, zero-width and bidirectional characters, with which scanned content could disguise itself.
 _INVISIBLE: Final = re.compile(
     r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u202a-\u202e\u2060-\u2069\ufeff]"
@@ -23,7 +25,7 @@ def reveal_controls(text: str) -> str:
 
 def clip(value: object, max_length: int) -> str:
     text = str(value)
-    return text if len(text) <= max_length else f"{text[:max_length]}… ({len(text):,} characters)"
+    return shorten(text, max_length, f"… ({len(text):,} characters)", count_marker=False)
 
 
 def humanize(name: str) -> str:

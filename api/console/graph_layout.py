@@ -14,6 +14,7 @@ from api.console.formatting import duration, elapsed, humanize
 from runlane.registry.inspection.queries import Step
 from runlane.registry.lifecycle.states import JOBS, JobStatus
 from runlane_sdk._engine.step_graph import INVENTORY_SUBJECTS, WORKFLOW_TOOLS, Condition
+from runlane_sdk._values.text import shorten
 
 MAX_FITTED_WIDTH: Final = 1_150
 """A graph up to this width shrinks to fit a laptop's screen, and stays readable. A wider one scrolls."""
@@ -60,10 +61,6 @@ def describe_modifiers(step: Step) -> str:
     return ", ".join(parts)
 
 
-def _shorten(text: str) -> str:
-    return text if len(text) <= _MAX_CHARS else f"{text[: _MAX_CHARS - 1]}…"
-
-
 @dataclass(frozen=True)
 class Node:
     run_id: UUID
@@ -79,7 +76,7 @@ class Node:
 
     @property
     def name(self) -> str:
-        return _shorten(self.step.step_id)
+        return shorten(self.step.step_id, _MAX_CHARS)
 
     @property
     def description(self) -> str | None:
@@ -97,7 +94,7 @@ class Node:
     def detail(self) -> str:
         is_control = self.step.tool_id in WORKFLOW_TOOLS and not self.step.task
         action = self.action if self.is_outline or is_control else ""
-        return _shorten(", ".join(filter(None, [action, self.modifiers])))
+        return shorten(", ".join(filter(None, [action, self.modifiers])), _MAX_CHARS)
 
     @property
     def state(self) -> str:

@@ -34,6 +34,7 @@ from runlane.work import admin, queries
 from runlane.work.queries import WorkItem, WorkItemDetail
 from runlane.work.states import WorkStatus
 from runlane.workspaces.api_keys import Permission
+from runlane_sdk._values.text import shorten
 
 MAX_PAGE_SIZE: Final = 50
 MAX_ENTRIES: Final = 10  # Lists inside an item keep their last entries.
@@ -284,9 +285,8 @@ async def search_advisories(access: Access, arguments: SearchQuery) -> SearchRes
     text = None
     if len(matches) == 1:
         subject = await knowledge.get_subject(access.conn, access.workspace_id, matches[0].subject)
-        text = subject.article.markdown if subject.article else None
-        if text and len(text) > MAX_ARTICLE_LENGTH:
-            text = f"{text[:MAX_ARTICLE_LENGTH]}…"
+        if subject.article:
+            text = shorten(subject.article.markdown, MAX_ARTICLE_LENGTH, count_marker=False)
     return SearchResult(subjects=found.subjects, passages=found.passages, article=text)
 
 
@@ -357,4 +357,4 @@ def _is_large(value: object) -> bool:
 
 
 def _truncate_text(value: object) -> object:
-    return f"{value[:MAX_TEXT_LENGTH]}…" if isinstance(value, str) and len(value) > MAX_TEXT_LENGTH else value
+    return shorten(value, MAX_TEXT_LENGTH, count_marker=False) if isinstance(value, str) else value

@@ -9,6 +9,7 @@ from typing import Final, Literal
 
 import orjson
 
+from runlane_sdk._values.text import shorten
 from runlane_sdk.errors import PermanentError
 
 MAX_DOCUMENT_BYTES: Final = 16 * 1024 * 1024
@@ -223,7 +224,7 @@ def one_line(text: str, limit: int = 200) -> str:
     """Collapse whitespace, remove control characters and truncate."""
     line = " ".join(text[: limit * 4].split())
     line = line if line.isprintable() else "".join(filter(str.isprintable, line))
-    return line if len(line) <= limit else f"{line[: limit - 1]}…"
+    return shorten(line, limit)
 
 
 def limit_warnings(warnings: Iterable[str]) -> list[str]:

@@ -41,6 +41,7 @@ from runlane_sdk._engine.step_graph import (
     find_upstream,
 )
 from runlane_sdk._values.annotations import find_element_type, list_alternatives, list_stand_ins, may_fit
+from runlane_sdk._values.text import shorten
 from runlane_sdk._values.values import ValueType, dump_plain, dump_undeclared
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.kinds import is_same_default
@@ -394,4 +395,4 @@ def _summarize_docstring(task: Task[..., Any]) -> str:
     """Return the first paragraph of a function's docstring as one line, which becomes its step's `name`."""
     paragraph = cleandoc(vars(task)["__wrapped__"].__doc__ or "").partition("\n\n")[0]
     line = "".join(filter(str.isprintable, " ".join(paragraph.split())))
-    return line if len(line) <= MAX_STEP_NAME_CHARS else f"{line[: MAX_STEP_NAME_CHARS - 1]}…"
+    return shorten(line, MAX_STEP_NAME_CHARS)

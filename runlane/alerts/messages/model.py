@@ -16,6 +16,7 @@ from runlane.bridge.events import Envelope, Severity
 from runlane.bridge.events.digests import get_severity
 from runlane.core.names import CONSOLE_PATH
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
+from runlane_sdk._values.text import shorten
 
 MAX_TITLE: Final = 200
 MAX_TITLE_VALUE: Final = 80
@@ -321,7 +322,7 @@ def sanitize_text(value: object, limit: int) -> str:
     """Convert a value to one line of at most `limit` characters, without invisible characters."""
     # Slice first, so that a huge value is not scanned in full.
     text = " ".join(_INVISIBLE.sub(" ", str(value)[: 4 * limit]).split())
-    return text if len(text) <= limit else text[: limit - 1] + "…"
+    return shorten(text, limit)
 
 
 def _format(value: object) -> str:

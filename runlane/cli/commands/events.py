@@ -21,6 +21,7 @@ from runlane.cli.output import (
     print_rows,
 )
 from runlane.core.event_text import name_event, summarize_event
+from runlane_sdk._values.text import shorten
 
 app = typer.Typer(no_args_is_help=True, help="List and publish events, and monitor their delivery.")
 
@@ -130,7 +131,7 @@ def _to_row(event: Json) -> Json:
     reactions = get_field(event, "reactions", list[Json])
     return event | {
         "name": name_event(str(event["type"]), data),
-        "summary": summary if len(summary) <= MAX_SUMMARY_LENGTH else f"{summary[:MAX_SUMMARY_LENGTH]}…",
+        "summary": shorten(summary, MAX_SUMMARY_LENGTH, count_marker=False),
         "caused": ", ".join(f"{each['kind']} {each['name']}: {each['status']}" for each in reactions) or None,
     }
 

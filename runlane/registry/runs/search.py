@@ -15,6 +15,7 @@ from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, in_hashed
 from runlane.db.tables import job_histories, run_search_texts
 from runlane_sdk._values.large_values import describe_references, replace_references
+from runlane_sdk._values.text import shorten
 
 MAX_SUMMARY_CHARS: Final = 150
 MAX_LISTED_MATCHES: Final = 10_000
@@ -164,7 +165,7 @@ def summarize_input(values: Mapping[str, object]) -> str | None:
     """
     fields = sorted(_flatten(scrub(describe_references(values))), key=lambda each: _rank(*each))
     text = " ".join(", ".join(f"{name}: {_format(value)}" for name, value in fields).split())
-    return text[: MAX_SUMMARY_CHARS - 1] + "…" if len(text) > MAX_SUMMARY_CHARS else text or None
+    return shorten(text, MAX_SUMMARY_CHARS) or None
 
 
 def _flatten(values: Mapping[str, object], prefix: str = "") -> Iterator[tuple[str, object]]:

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final
 
 from runlane.scanning.tools.checks.model import compile_pattern, find
+from runlane_sdk._values.text import shorten
 
 MAX_EXCERPT_LENGTH: Final = 600
 
@@ -67,7 +68,7 @@ def escape_bytes(data: bytes) -> str:
         _ESCAPES.get(byte) or (chr(byte) if 0x20 <= byte < 0x7F else rf"\x{byte:02x}")
         for byte in data[: MAX_EXCERPT_LENGTH + 1]
     )
-    return text if len(text) <= MAX_EXCERPT_LENGTH else f"{text[: MAX_EXCERPT_LENGTH - 3]}..."
+    return shorten(text, MAX_EXCERPT_LENGTH, "...")
 
 
 def _select_spans(pattern: str, match: re.Match[bytes]) -> Iterator[_Span]:

@@ -20,6 +20,7 @@ from runlane.core.redaction.scrub import scrub_text
 from runlane.core.severities import RecordSeverity
 from runlane.scanning.tools.adapters.adapter import RawRecord
 from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH, MalformedRecord, digest, parse_sent_url
+from runlane_sdk._values.text import shorten
 
 MAX_NAME_LENGTH: Final = 500
 
@@ -147,8 +148,8 @@ def read_finding(values: Mapping[str, str]) -> RawRecord:
         "check": values.get("check") or f"{MANUAL_TOOL}:{slug}-{digest(name.casefold()).hex()[:8]}",
         "name": name,
         "severity": severity,
-        "description": _shorten("\n\n".join(filter(None, (values.get("description"), impact)))),
-        **{key: _shorten(values.get(key, "")) for key in ("evidence", "reproduction", "remediation")},
+        "description": _fit_evidence("\n\n".join(filter(None, (values.get("description"), impact)))),
+        **{key: _fit_evidence(values.get(key, "")) for key in ("evidence", "reproduction", "remediation")},
         **{key: values.get(key) for key in ("discriminator", "cvss_vector", "verdict")},
         "references": re.findall(r"https?://[^\s\"<>]*[^\s\"<>,;.]", values.get("references", "")),
         "cve": re.findall("CVE-[0-9]{4}-[0-9]+", values.get("cve", "").upper()),
@@ -220,6 +221,5 @@ def _read_score(text: str) -> float | None:
     raise _invalid("CVSS score", text, "Use a number from 0 to 10.")
 
 
-def _shorten(text: str) -> str:
-    note = f"… (cut from {len(text):,} characters)"
-    return text if len(text) <= MAX_EVIDENCE_LENGTH else text[: MAX_EVIDENCE_LENGTH - len(note)] + note
+def _fit_evidence(text: str) -> str:
+    return shorten(text, MAX_EVIDENCE_LENGTH, f"… (cut from {len(text):,} characters)")
