@@ -9,6 +9,7 @@ from urllib.parse import parse_qs, urlencode
 import orjson
 from markupsafe import Markup, escape
 
+from runlane.core.durations import choose_unit
 from runlane_sdk._values.text import shorten
 
 # Control, zero-width and bidirectional characters, with which scanned content could disguise itself.
@@ -16,7 +17,6 @@ _INVISIBLE: Final = re.compile(
     r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u202a-\u202e\u2060-\u2069\ufeff]"
 )
 _ACRONYMS: Final = frozenset({"api", "cidr", "cve", "cvss", "id", "ip", "ok", "tls", "url"})
-_UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
 
 def reveal_controls(text: str) -> str:
@@ -42,7 +42,7 @@ def plural(count: int, noun: str) -> str:
 
 
 def duration(seconds: float) -> str:
-    size, unit = next(((size, unit) for size, unit in _UNITS if seconds >= 2 * size), (1, "s"))
+    size, unit = choose_unit(seconds, min_count=2)
     return f"{seconds / size:.0f} {unit}"
 
 

@@ -16,33 +16,33 @@ import typer
 from runlane.cli.choices import choices
 from runlane.cli.client import Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
+from runlane_sdk._values.durations import count_seconds
 
 DEFAULT_DEFINITION = "domain_discovery"
 PRIORITIES: Final = choices("runlane.registry.lifecycle.states:Priority")
 SEVERITIES: Final = choices("runlane.core.severities:RecordSeverity")
 GROUPS: Final = choices("runlane.workspaces.members:BUILT_IN_GROUPS")
 
-_UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
-
-def parse_duration(text: str) -> int:
+def parse_seconds(text: str) -> int:
     """Convert `90`, `30s`, `15m`, `24h` or `7d` to seconds, or raise ValueError."""
-    if not (found := re.fullmatch(r"(\d{1,9})([smhd]?)", text)):
+    seconds = count_seconds(f"{text}s" if text.isdecimal() else text)
+    if seconds is None:
         raise ValueError("Use seconds, or a duration such as 15m, 24h or 7d")
-    return int(found[1]) * _UNITS_S[found[2] or "s"]
+    return seconds
 
 
 def parse_time(text: str) -> str:
     """Convert an age such as `24h` to a timestamp. Return other input unchanged."""
     if not re.fullmatch(r"\d{1,5}[smhd]", text):
         return text
-    return (datetime.now(UTC) - timedelta(seconds=parse_duration(text))).isoformat()
+    return (datetime.now(UTC) - timedelta(seconds=parse_seconds(text))).isoformat()
 
 
 def duration_option(summary: str) -> Any:
     """Declare an option whose value the command receives in seconds."""
     return typer.Option(
-        parser=parse_duration, metavar="DURATION", help=f"{summary} For example: 90s, 12h or 7d."
+        parser=parse_seconds, metavar="DURATION", help=f"{summary} For example: 90s, 12h or 7d."
     )
 
 

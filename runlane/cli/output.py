@@ -11,6 +11,7 @@ from typing import Final
 
 from runlane.cli.client import Json, Query, get_field, open_client
 from runlane.cli.errors import CommandError
+from runlane.core.durations import describe_duration
 
 _TIME_SUFFIXES: Final = ("_at", "_seen")
 """Suffixes of keys whose values are timestamps."""
@@ -194,10 +195,7 @@ def format_age(text: str, now: datetime) -> str:
     seconds = int((now - moment).total_seconds())
     if not 0 <= seconds < _DAY_S:
         return moment.astimezone().strftime("%Y-%m-%d %H:%M")
-    for unit, size in (("h", 3600), ("min", 60)):
-        if seconds >= size:
-            return f"{seconds // size} {unit} ago"
-    return f"{seconds} s ago"
+    return f"{describe_duration(seconds)} ago"
 
 
 def _escape(character: str) -> str:

@@ -1,11 +1,11 @@
 """Generator of the reference page for the built-in work kinds, and of the SDK's event classes."""
 
 import inspect
-from datetime import timedelta
 from typing import Any, cast
 
 from runlane.bridge.events.catalog import LEAVES
 from runlane.bridge.events.policy import starts_tasks
+from runlane.core.durations import describe_duration
 from runlane.work.kinds import BUILT_IN_KINDS, AttemptLimits
 from runlane_sdk.kinds import Payload, WorkKind
 
@@ -38,14 +38,9 @@ def _render_row(kind: WorkKind[Payload], defaults: AttemptLimits) -> str:
     suffix = " by default" if kind.timeout is None else ""
     attempts = limits.max_attempts if kind.max_attempts else f"{limits.max_attempts} by default"
     return (
-        f"| `{kind.name}` | {kind.queue} | {kind.priority} | {_format_duration(kind.lease)} "
-        f"| {_format_duration(limits.timeout)}{suffix} | {attempts} |"
+        f"| `{kind.name}` | {kind.queue} | {kind.priority} | {describe_duration(kind.lease.total_seconds())} "
+        f"| {describe_duration(limits.timeout.total_seconds())}{suffix} | {attempts} |"
     )
-
-
-def _format_duration(duration: timedelta) -> str:
-    seconds = int(duration.total_seconds())
-    return f"{seconds // 3_600} h" if seconds % 3_600 == 0 else f"{seconds // 60} min"
 
 
 def _render_payload(kind: WorkKind[Payload]) -> str:

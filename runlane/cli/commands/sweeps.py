@@ -15,6 +15,7 @@ from runlane.cli.commands.keys import load_settings
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag
 from runlane.cli.output import Column, note, print_json, print_rows
+from runlane.core.durations import describe_duration
 
 if TYPE_CHECKING:
     from temporalio.client import Client
@@ -74,7 +75,7 @@ async def _row(client: Client, sweep: Sweep) -> dict[str, object]:
     return {
         "name": sweep.name,
         "description": sweep.description,
-        "every": _format_interval(int(sweep.every.total_seconds())),
+        "every": describe_duration(int(sweep.every.total_seconds())),
         "every_s": int(sweep.every.total_seconds()),
         "exists": state.exists,
         "is_paused": state.is_paused,
@@ -124,11 +125,6 @@ async def _run(name: str) -> list[dict[str, object]]:
 
 def _parts(result: SweepResult) -> list[dict[str, object]]:
     return [{"part": part, **asdict(report)} for part, report in result.parts.items()]
-
-
-def _format_interval(seconds: int) -> str:
-    sizes = ((86_400, "d"), (3_600, "h"), (60, "min"))
-    return next(f"{seconds // size} {unit}" for size, unit in sizes if seconds >= size)
 
 
 @asynccontextmanager

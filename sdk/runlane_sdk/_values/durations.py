@@ -11,13 +11,18 @@ MAX_DURATION: Final = timedelta(days=365)
 _SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
+def count_seconds(text: str) -> int | None:
+    """Return the seconds in a number with a unit, such as `10m`, or None for any other text."""
+    match = re.fullmatch(r"([0-9]{1,9})([smhd])", text)
+    return int(match[1]) * _SECONDS[match[2]] if match else None
+
+
 def parse_duration(value: object) -> timedelta:
     """Parse a text such as `10m`, or raise `ValueError`."""
-    match = re.fullmatch(r"([0-9]{1,8})([smhd])", str(value))
-    duration = timedelta(seconds=int(match[1]) * _SECONDS[match[2]]) if match else None
-    if not duration or duration > MAX_DURATION:
+    seconds = count_seconds(str(value))
+    if not seconds or seconds > MAX_DURATION.total_seconds():
         raise ValueError(f"{value!r:.64} is not a duration from 1s to 365d. Write it like 30s, 10m, 2h or 7d")
-    return duration
+    return timedelta(seconds=seconds)
 
 
 def format_duration(value: timedelta | str) -> str:
