@@ -32,7 +32,7 @@ _PROBE_SLOTS: Final = range(8, 65)
 
 def count_probe_slots(quota_file: Path = Path("/sys/fs/cgroup/cpu.max")) -> int:
     """Return the default slots of the built-in probes: eight per usable CPU, from 8 to 64."""
-    cpus: float = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cpus: float = os.process_cpu_count() or 1
     with suppress(OSError, ValueError):  # A container without a limit has the quota `max`.
         quota, period = quota_file.read_text().split()
         cpus = min(cpus, int(quota) / int(period))

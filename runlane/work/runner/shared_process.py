@@ -389,8 +389,6 @@ class SharedPool:
 
     def _needs_help(self) -> bool:
         candidates = self._list_open()
-        return len(candidates) < _count_cores() and all(each.is_saturated for each in candidates)
-
-
-def _count_cores() -> int:
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        return len(candidates) < (os.process_cpu_count() or 1) and all(
+            each.is_saturated for each in candidates
+        )

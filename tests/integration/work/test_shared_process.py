@@ -478,7 +478,7 @@ async def test_long_attempts_keep_only_so_many_worn_processes(
 async def test_busy_event_loop_gets_help_up_to_the_number_of_cores(
     app: App, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shared_process, "_count_cores", lambda: 2)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 2)
     async with app.worker() as executor:
         pool = executor._shared[app.runner.qualify("compute")]
         for _ in range(3):

@@ -51,7 +51,7 @@ async def test_urgent_batches_get_a_few_slots_more() -> None:
 def test_probe_slots_follow_the_usable_cpus(
     cpus: int, quota: str, slots: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(cpus), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: cpus)
     (tmp_path / "cpu.max").write_text(quota)
 
     assert count_probe_slots(tmp_path / "cpu.max") == slots
