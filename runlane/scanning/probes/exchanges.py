@@ -5,7 +5,7 @@ import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Final
 
@@ -61,34 +61,49 @@ class Channel:
             if not self.writer.is_closing():
                 self.writer.write(data)
 
+    async def request[T](self, data: bytes, parse: Callable[[bytes], T | None]) -> tuple[T, Turn]:
+        """Send a request, and read until `parse` makes something other than None of the response so far.
+
+        The returned turn has no pattern. Raises `OSError` if the response ends or grows too long before that.
+        """
+        await self.send(data)
+        reply, started = b"", time.monotonic()
+        async with asyncio.timeout(self.timeout_s):
+            while True:
+                received = b""
+                with suppress(ConnectionResetError, BrokenPipeError):
+                    received = await self.reader.read(MAX_REPLY_BYTES)
+                reply += received
+                if (parsed := parse(reply)) is not None:
+                    return parsed, Turn(data, reply, "", time.monotonic() - started)
+                if not received or len(reply) > MAX_REPLY_BYTES:
+                    raise_if_busy(reply if not self.turns else b"")
+                    raise UnexpectedReply("The service's response was not recognized.")
+
     async def exchange(self, exchange: Exchange, variables: dict[str, bytes]) -> bool:
         """Send a request and return whether the response is as expected (True) or a denial (False).
 
         The named groups of an expected response are added to `variables`. Raises `OSError` in other cases.
         """
-        await self.send(request := render(exchange.send, variables))
-        reply, started = b"", time.monotonic()
-        async with asyncio.timeout(self.timeout_s):
-            while True:
-                data = b""
-                with suppress(ConnectionResetError, BrokenPipeError):
-                    data = await self.reader.read(MAX_REPLY_BYTES)
-                reply += data
-                if (groups := search(exchange.expect, reply)) is not None:
-                    variables.update(groups)
-                    self.turns.append(Turn(request, reply, exchange.expect, time.monotonic() - started))
-                    return True
-                if search(exchange.rejected, reply) is not None:
-                    raise Rejected("The service refuses the scanner's address.")
-                if search(exchange.denied, reply) is not None:
-                    if not reply:
-                        raise Disconnected("The service closed the connection without a response.")
-                    if _OVERLOAD.search(reply[:300]):
-                        raise Busy("The service is overloaded.")
-                    return False
-                if not data or len(reply) > MAX_REPLY_BYTES:
-                    raise_if_busy(reply if not self.turns else b"")
-                    raise UnexpectedReply("The service's response was not recognized.")
+
+        def judge(reply: bytes) -> bool | None:
+            if (groups := search(exchange.expect, reply)) is not None:
+                variables.update(groups)
+                return True
+            if search(exchange.rejected, reply) is not None:
+                raise Rejected("The service refuses the scanner's address.")
+            if search(exchange.denied, reply) is None:
+                return None
+            if not reply:
+                raise Disconnected("The service closed the connection without a response.")
+            if _OVERLOAD.search(reply[:300]):
+                raise Busy("The service is overloaded.")
+            return False
+
+        is_expected, turn = await self.request(render(exchange.send, variables), judge)
+        if is_expected:
+            self.turns.append(replace(turn, pattern=exchange.expect))
+        return is_expected
 
 
 @dataclass(frozen=True, slots=True)

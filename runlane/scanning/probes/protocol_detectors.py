@@ -5,9 +5,7 @@ proofs of the failed ones in `TcpService.proofs`.
 """
 
 import re
-import secrets
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -17,15 +15,11 @@ from runlane.scanning.probes.grpc_reflection import check_grpc
 from runlane.scanning.probes.network_checks import CheckResults
 from runlane.scanning.probes.proofs import join_command
 from runlane.scanning.probes.smb import find_guest_share
+from runlane.scanning.probes.ssh import check_ssh
 from runlane.scanning.tools.checks.model import Exchange, Proof, format_evidence
 
 _MAX_RSYNC_MODULES: Final = 10
 _MAX_LDAP_CONTEXTS: Final = 20
-_WEAK_SSH_ALGORITHMS: Final = {
-    "ssh-weak-algorithms": rb"diffie-hellman-group(?:1|-exchange)-sha1|ssh-dss|\b\w{1,12}-cbc|arcfour\d*"
-    rb"|hmac-md5|hmac-sha1-96",
-    "ssh-sha1": rb"diffie-hellman-group14-sha1|ssh-rsa",
-}
 _MAX_TELNET_ROUNDS: Final = 10
 _TELNET_REFUSALS: Final = {b"\xfb": b"\xff\xfe", b"\xfd": b"\xff\xfc"}  # WILL: DON'T, and DO: WON'T
 _PROMPT: Final = Exchange(
@@ -38,56 +32,6 @@ _LDAP_SEARCH: Final = Exchange(
     expect=r"^\x30.{1,5}\x02\x01\x01\x64(?P<entry>.*)\x30.{1,5}\x02\x01\x01\x65",
     denied=r"^\x30.{1,5}\x02\x01\x01\x65.{1,5}\x0a\x01[^\x03\x33\x34\x50]",  # not timed out, busy or broken
 )
-
-
-async def _check_ssh(service: TcpService) -> CheckResults:
-    """Read the server's algorithms and its RSA host key. Source: RFC 4253 and RFC 8731.
-
-    All checks share one connection, because OpenSSH penalizes clients that leave without logging in.
-    """
-    seen: dict[str, bytes] = {}
-    offer = r"(?m)^SSH-(1\.\d-|(?P<version>[\d.]+)-[^\n]*\n.{5}\x14.{16}(?P<lists>.*[a-z]\0{8}).{5})"
-    async with service.connect() as channel:
-        await channel.exchange(Exchange(offer, r"SSH-2.0-Runlane\r\n"), seen)
-        lists = seen.get("lists", b"")
-        results: CheckResults = {
-            "ssh-v1": None if seen.get("version") == b"2.0" else "The greeting is SSH-1."
-        }
-        [greeting] = channel.turns
-        service.proofs["ssh-v1"] = service.prove([replace(greeting, pattern=r"(?m)^(?P<evidence>SSH-\S+)")])
-        for check_id, pattern in _WEAK_SSH_ALGORITHMS.items():
-            shown = replace(greeting, pattern=f"(?P<evidence>{pattern.decode()})")
-            service.proofs[check_id] = service.prove([shown])
-            names = b", ".join(sorted(set(re.findall(pattern, lists)))).decode()
-            results[check_id] = f"Offered: {names}" if names else None
-        if b"rsa" not in lists:
-            results["ssh-weak-host-key"] = None
-        elif b"curve25519-sha256" in lists:
-            for _ in range(2):  # Replace the key exchange and host key lists, and echo the others.
-                lists = lists[4 + int.from_bytes(lists[:4]) :]
-            own = (b"curve25519-sha256,curve25519-sha256@libssh.org", b"rsa-sha2-512,rsa-sha2-256,ssh-rsa")
-            init = b"\x14" + bytes(16) + b"".join(map(_ssh_string, own)) + lists.rstrip(b"\0") + bytes(13)
-            seen["request"] = _ssh_packet(init) + _ssh_packet(b"\x1e" + _ssh_string(secrets.token_bytes(32)))
-            key = r"\x1f.{8}ssh-rsa\0\0\0(\x01.|\x03...)(?P<size>.{4})(?P<first>.)"
-            with suppress(OSError):
-                await channel.exchange(Exchange(key, "{{request}}"), seen)
-                bits = 8 * (int.from_bytes(seen["size"]) - 1) + seen["first"][0].bit_length()
-                results["ssh-weak-host-key"] = f"The RSA key has {bits} bits." if bits < 2_047 else None
-                scan = join_command("ssh-keyscan", "-t", "rsa", "-p", service.port, service.address)
-                service.proofs["ssh-weak-host-key"] = Proof(
-                    f"> Key exchange for an RSA host key\n< ssh-rsa, {bits} bits",
-                    f"{scan} 2>/dev/null | ssh-keygen -lf -",
-                )
-    return results
-
-
-def _ssh_string(data: bytes) -> bytes:
-    return len(data).to_bytes(4) + data
-
-
-def _ssh_packet(payload: bytes) -> bytes:
-    padding = 4 + -(len(payload) + 9) % 8
-    return _ssh_string(bytes([padding]) + payload + bytes(padding))
 
 
 async def _check_ldap(service: TcpService) -> CheckResults:
@@ -178,5 +122,5 @@ DETECTORS: Final[Mapping[str, Callable[[TcpService], Awaitable[CheckResults]]]] 
     "rsync": _check_rsync,
     "shell": _check_shell,
     "smb": _check_smb,
-    "ssh": _check_ssh,
+    "ssh": check_ssh,
 }
