@@ -77,7 +77,7 @@ class AddressReach:
 _OF_RUN: Final = "j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.completed_at IS NOT NULL"
 _HOSTS: Final = "jsonb_array_elements_text(coalesce(j.spec -> 'shared_with', '[]') || to_jsonb(j.asset_id))"
 _IS_PORT_SCAN: Final = f"j.category = '{Category.PORTS_SCANNER}'"
-_WAS_REFUSED: Final = "j.status = 'skipped' AND j.attempt > 0"
+_WAS_FORBIDDEN: Final = "j.status = 'skipped' AND j.attempt > 0"
 """Whether the worker may not contact the address of job `j`."""
 
 # Index: jobs_unanswered.
@@ -93,36 +93,77 @@ _IS_REMOVED: Final = """(SELECT bool_and(withdrawn_at IS NOT NULL) IS TRUE FROM 
   WHERE (workspace_id, asset_id, kind) = (a.workspace_id, a.id, 'source'))"""
 """Whether every source that listed host `a` has removed it, which explains its silence."""
 
-# A name that is gone gets no jobs, and its ports were closed with it. One that now leads to another server
-# has vanished from its former address, if `rechecks` has deferred the evidence about that address.
-# Port scans decide if the run has any. Other tools report a refused connection only in their note.
+_CONNECTION_WAS_REFUSED: Final = "a.summary ->> 'note' ~* 'connection (was )?refused|errno 111'"
+"""Whether attempt `a` met a closed port, which shows that the host is up.
+
+Only port scans store that as `is_reachable`. Other tools leave it in their note, in words or as Linux's
+number for `ECONNREFUSED`.
+"""
+
+_TRIED: Final = f"""
+SELECT host::uuid AS asset_id, (j.spec ->> 'address')::inet AS address, j.reason,
+  a.is_reachable OR {_CONNECTION_WAS_REFUSED} AS has_answered,
+  coalesce(j.spec ->> 'port', a.coverage ->> 'ports', '1-65535') AS ports
+FROM jobs j, {lookup_sql("job_attempts", "(job_id, attempt) = (j.id, j.attempt)")} a, {_HOSTS} host
+WHERE {_OF_RUN} AND j.status = 'completed'
+  AND ({_IS_PORT_SCAN}
+    OR (j.service_id IS NOT NULL AND NOT EXISTS (SELECT FROM jobs j WHERE {_OF_RUN} AND {_IS_PORT_SCAN})))
+"""
+"""The hosts, addresses and ports of the run's port scans or, if it has none, of its jobs about services."""
+
+_MISSED: Final = f"""
+SELECT DISTINCT l.asset_id, l.address, l.rechecked_at
+FROM pending_evidence e, {lookup_sql("finding_locations", "id = e.location_id")} l, {finding_sql("l")} v
+WHERE e.workspace_id = $workspace_id AND e.run_id = $run_id AND l.status = 'open' AND v.{IS_OPEN}
+"""
+"""The locations of open findings that the run tried in vain to see. `rechecks` has deferred the evidence."""
+
+_JOB_RESPONSES: Final = f"""
+SELECT asset_id, address, ports, CASE
+  WHEN has_answered THEN '{Response.ANSWERED}'
+  WHEN reason = '{JobReason.UNREACHABLE}' THEN '{Response.SILENT}'
+  WHEN reason = '{JobReason.UNRESOLVED}' THEN '{Response.VANISHED}'
+END AS response
+FROM tried
+"""
+
+_GONE_NAMES: Final = f"""
+SELECT a.id, NULL, NULL, '{Response.VANISHED}'
+FROM {run_assets_sql("$run_id")} a
+WHERE EXISTS (SELECT FROM missed) AND a.missed > 0
+"""
+"""The responses of names that no longer resolve, and so get no jobs."""
+
+_MOVED_NAMES: Final = f"""
+SELECT asset_id, address, NULL, '{Response.VANISHED}'
+FROM (SELECT asset_id, address FROM missed WHERE address IS NOT NULL
+      EXCEPT SELECT asset_id, address FROM tried) moved
+WHERE asset_id IN (SELECT asset_id FROM tried WHERE has_answered)
+"""
+"""The responses at the former addresses of names that now lead to another server."""
+
+_PORT_WAS_TRIED: Final = """EXISTS (
+  SELECT FROM regexp_matches(r.ports, '([0-9]{1,5})(?:-([0-9]{1,5}))?', 'g') bounds
+  WHERE p.port BETWEEN bounds[1]::int AND coalesce(bounds[2], bounds[1])::int)"""
+"""Whether port `p` is in the port list of response `r`, such as `22,8000-8100`."""
+
+_KNOWN_ADDRESSES: Final = f"""
+SELECT coalesce(r.address, p.address) AS address, max(p.last_seen) AS answered_at
+FROM {lookup_sql("ports", "workspace_id = a.workspace_id AND asset_id = a.id")} p
+WHERE CASE r.response
+  WHEN '{Response.ANSWERED}' THEN r.address IS NOT NULL OR p.closed_at IS NULL
+  WHEN '{Response.VANISHED}' THEN p.closed_at IS NULL OR p.closed_at = a.gone_at OR p.address = r.address
+  WHEN '{Response.SILENT}' THEN p.closed_at IS NULL AND p.address = coalesce(r.address, p.address)
+    AND {_PORT_WAS_TRIED}
+END
+GROUP BY 1
+"""
+"""The addresses of host `a` that response `r` is about. The ports of a name that is gone closed with it."""
+
 _REACH: Final = f"""
-WITH tried AS MATERIALIZED (
-  SELECT host::uuid AS asset_id, (j.spec ->> 'address')::inet AS address, j.reason,
-    a.is_reachable OR a.summary ->> 'note' ~* 'connection (was )?refused|errno 111' AS has_answered,
-    coalesce(j.spec ->> 'port', a.coverage ->> 'ports', '1-65535') AS ports
-  FROM jobs j, {lookup_sql("job_attempts", "(job_id, attempt) = (j.id, j.attempt)")} a, {_HOSTS} host
-  WHERE {_OF_RUN} AND j.status = 'completed' AND ({_IS_PORT_SCAN} OR j.service_id IS NOT NULL
-    AND NOT EXISTS (SELECT FROM jobs j WHERE {_OF_RUN} AND {_IS_PORT_SCAN}))
-), missed AS MATERIALIZED (
-  SELECT DISTINCT l.asset_id, l.address, l.rechecked_at
-  FROM pending_evidence e, {lookup_sql("finding_locations", "id = e.location_id")} l, {finding_sql("l")} v
-  WHERE e.workspace_id = $workspace_id AND e.run_id = $run_id AND l.status = 'open' AND v.{IS_OPEN}
-), responses AS (
-  SELECT asset_id, address, ports, CASE WHEN has_answered THEN '{Response.ANSWERED}'
-    WHEN reason = '{JobReason.UNREACHABLE}' THEN '{Response.SILENT}'
-    WHEN reason = '{JobReason.UNRESOLVED}' THEN '{Response.VANISHED}' END AS response
-  FROM tried
-  UNION
-  SELECT a.id, NULL, NULL, '{Response.VANISHED}'
-  FROM {run_assets_sql("$run_id")} a
-  WHERE EXISTS (SELECT FROM missed) AND a.missed > 0
-  UNION
-  SELECT asset_id, address, NULL, '{Response.VANISHED}'
-  FROM (SELECT asset_id, address FROM missed WHERE address IS NOT NULL
-        EXCEPT SELECT asset_id, address FROM tried) moved
-  WHERE asset_id IN (SELECT asset_id FROM tried WHERE has_answered)
-)
+WITH tried AS MATERIALIZED ({_TRIED}),
+  missed AS MATERIALIZED ({_MISSED}),
+  responses AS ({_JOB_RESPONSES} UNION {_GONE_NAMES} UNION {_MOVED_NAMES})
 SELECT DISTINCT t.id AS target_id, t.value AS target, t.network_id, a.id AS asset_id,
   host(known.address) AS address, r.response, known.answered_at, a.gone_at,
   a.id IN (SELECT asset_id FROM missed) AS has_finding,
@@ -130,19 +171,12 @@ SELECT DISTINCT t.id AS target_id, t.value AS target, t.network_id, a.id AS asse
 FROM responses r
 CROSS JOIN {lookup_sql("assets", "id = r.asset_id")} a
 CROSS JOIN {containing_sql("a")} t
-CROSS JOIN LATERAL (
-  SELECT coalesce(r.address, p.address) AS address, max(p.last_seen) AS answered_at
-  FROM {lookup_sql("ports", "workspace_id = a.workspace_id AND asset_id = a.id")} p
-  WHERE CASE r.response
-    WHEN '{Response.ANSWERED}' THEN r.address IS NOT NULL OR p.closed_at IS NULL
-    WHEN '{Response.VANISHED}' THEN p.closed_at IS NULL OR p.closed_at = a.gone_at OR p.address = r.address
-    WHEN '{Response.SILENT}' THEN p.closed_at IS NULL AND p.address = coalesce(r.address, p.address)
-      AND EXISTS (SELECT FROM regexp_matches(r.ports, '([0-9]{{1,5}})(?:-([0-9]{{1,5}}))?', 'g') bounds
-                  WHERE p.port BETWEEN bounds[1]::int AND coalesce(bounds[2], bounds[1])::int) END
-  GROUP BY 1) known
-WHERE r.response = '{Response.ANSWERED}' OR NOT {_IS_REMOVED}
-  AND EXISTS (SELECT FROM run_targets WHERE (run_id, target_id) = ($run_id, t.id) {AS_LOOKUP})
+CROSS JOIN LATERAL ({_KNOWN_ADDRESSES}) known
+WHERE r.response = '{Response.ANSWERED}'
+  OR (NOT {_IS_REMOVED}
+    AND EXISTS (SELECT FROM run_targets WHERE (run_id, target_id) = ($run_id, t.id) {AS_LOOKUP}))
 """
+"""The run's `AddressReach` rows. An answer counts for all targets of a host, silence only for the run's."""
 
 # This also deletes what cancelled runs have left, which may have ended before their first answer.
 _TAKE_PENDING: Final = f"""
@@ -165,7 +199,7 @@ _MOVED_OUT_OF_SCOPE: Final = f"""
 WITH refused AS MATERIALIZED (
   SELECT host::uuid AS asset_id, min(j.created_at) AS at, array_agg((j.spec ->> 'address')::inet) AS addresses
   FROM jobs j, {_HOSTS} host WHERE {_OF_RUN} AND {_IS_PORT_SCAN}
-  GROUP BY 1 HAVING bool_and({_WAS_REFUSED})
+  GROUP BY 1 HAVING bool_and({_WAS_FORBIDDEN})
 )
 SELECT l.workspace_id, v.id, l.id, $run_id, r.at
 FROM refused r, {of_host_sql("$workspace_id", "r.asset_id")} l, {finding_sql("l")} v,
