@@ -97,10 +97,15 @@ class Sighting:
         return [self.check.asset_id, *(() if self.site else (*self.check.shared_with, *self.moved_ids))]
 
     @property
+    def site_key(self) -> _SiteKey:
+        return self.check.job.workspace_id, self.check.network_id, self.address, self.site
+
+    @property
     def service_key(self) -> _ServiceKey:
-        return self.check.job.workspace_id, self.check.network_id, self.address, self.site, self.record.key
+        return *self.site_key, self.record.key
 
 
+type _SiteKey = tuple[UUID, UUID | None, str | None, bytes]
 type _ServiceKey = tuple[UUID, UUID | None, str | None, bytes, bytes]
 
 
@@ -301,67 +306,122 @@ async def _find_at_addresses(conn: Connection, sightings: Sequence[Sighting]) ->
 
 async def assign_findings(conn: Connection, sightings: Sequence[Sighting], tracker: MergeTracker) -> None:
     """Give each sighting the fingerprint of its finding. Combine the findings that turn out to be one."""
+    index = await _load_index(conn, sightings)
+    released: set[UUID] = set()
+    for each in sorted(sightings, key=lambda each: (each.check.job.observed_at, each.check.job.job_id)):
+        if each.address is None:
+            each.address = index.find_last_address(each)
+        linked = index.find_linked(each)
+        if len(existing := linked & index.stored) > 1:
+            each.fingerprint = await combine_findings(conn, each.check.job, existing, tracker)
+        else:
+            each.fingerprint = min(existing or linked, default=index.make_fingerprint(each))
+        index.redirect(linked, each.fingerprint)
+        index.add(each)
+        released |= index.find_released(each)
+    await drop_locations(conn, released)
+    for each in sightings:
+        each.fingerprint = index.follow(each.fingerprint)
+
+
+class _FindingIndex:
+    """The findings that some sightings may belong to: the stored ones, and those of the sightings so far."""
+
+    def __init__(
+        self,
+        by_service: dict[_ServiceKey, _Resident],
+        locations: Sequence[_Location],
+        canonical_ids: Mapping[UUID, UUID],
+    ) -> None:
+        found: list[_Resident | _Location] = [*by_service.values(), *locations]
+        self.stored = frozenset(each.fingerprint for each in found)
+        self._dismissed = frozenset(each.fingerprint for each in found if each.is_dismissed)
+        self._canonical_ids = canonical_ids
+        self._by_service = by_service
+        self._by_site: dict[_SiteKey, _Resident] = {}
+        self._by_host: dict[tuple[UUID, bytes], list[_Location]] = defaultdict(list)
+        for location in locations:
+            self._by_host[location.asset_id, location.key].append(location)
+        self._successors: dict[bytes, bytes] = {}
+
+    def follow(self, fingerprint: bytes) -> bytes:
+        """Return the fingerprint of the finding that has absorbed this one, or else the same."""
+        while fingerprint in self._successors:
+            fingerprint = self._successors[fingerprint]
+        return fingerprint
+
+    def find_last_address(self, sighting: Sighting) -> str | None:
+        """Return the address at which the sighting's host last had the weakness."""
+        locations = self._by_host[sighting.check.asset_id, sighting.record.key]
+        return locations[0].address if locations else None
+
+    def find_linked(self, sighting: Sighting) -> set[bytes]:
+        """Return the fingerprints of the findings that are about the same weakness."""
+        known = self._list_locations(sighting)
+        resident = self._by_service.get(sighting.service_key) or self._by_site.get(sighting.site_key)
+        linked = _link(sighting, known, resident)
+        if not linked and not any(known) and sighting.address:
+            linked = self._link_related_host(sighting)
+        return set(map(self.follow, linked))
+
+    def make_fingerprint(self, sighting: Sighting) -> bytes:
+        """Return the fingerprint for a sighting that is linked to no finding."""
+        is_new_site = sighting.site and not any(self._list_locations(sighting))
+        address = "" if is_new_site else sighting.address
+        place = (sighting.check.network_id, sighting.check.asset_id, sighting.record.key.hex(), address)
+        return self.follow(digest(*map(str, place)))
+
+    def redirect(self, fingerprints: set[bytes], successor: bytes) -> None:
+        """Record that these findings have become one."""
+        self._successors |= dict.fromkeys(fingerprints - {successor}, successor)
+
+    def add(self, sighting: Sighting) -> None:
+        """Let later sightings find this one's finding by its hosts, its service and its site."""
+        key = sighting.record.key
+        for asset_id in sighting.asset_ids:
+            locations = self._by_host[asset_id, key]
+            if all(each.address != sighting.address for each in locations):
+                seen = (sighting.address, sighting.site, sighting.check.job.observed_at)
+                locations.append(_Location(asset_id, key, sighting.fingerprint, *seen))
+        if sighting.address is not None:
+            resident = _Resident(sighting.fingerprint, sighting.fingerprint in self._dismissed)
+            self._by_service[sighting.service_key] = resident
+            if sighting.site:
+                self._by_site[sighting.site_key] = resident
+
+    def find_released(self, sighting: Sighting) -> set[UUID]:
+        """Return the IDs of its hosts' former locations whose finding stays behind with another host."""
+        return {
+            each.id
+            for each in chain.from_iterable(self._list_locations(sighting))
+            if each.id and each.is_held and self.follow(each.fingerprint) != sighting.fingerprint
+        }
+
+    def _list_locations(self, sighting: Sighting) -> list[list[_Location]]:
+        """Return the locations of the weakness, as one list for each of the sighting's hosts."""
+        return [self._by_host[asset_id, sighting.record.key] for asset_id in sighting.asset_ids]
+
+    def _link_related_host(self, sighting: Sighting) -> list[bytes]:
+        """Return at most one finding: of a host that has moved to the address, or of the canonical name."""
+        key = sighting.record.key
+        related = [each for asset_id in sighting.moved_ids for each in self._by_host[asset_id, key]]
+        if not related and (canonical_id := self._canonical_ids.get(sighting.check.asset_id)):
+            related = [each for each in self._by_host[canonical_id, key] if each.site == sighting.site]
+        return [each.fingerprint for each in related if _may_follow(each, None)][:1]
+
+
+async def _load_index(conn: Connection, sightings: Sequence[Sighting]) -> _FindingIndex:
     by_service = await _find_at_addresses(conn, sightings)
     rows = await conn.fetch(_CANONICAL_NAMES, list({each.check.asset_id for each in sightings}))
-    canonical = {alias_id: [asset_id] for alias_id, asset_id in rows}
+    canonical_ids = {row["alias_id"]: row["id"] for row in rows}
     hosts = {
         (each.check.job.workspace_id, asset_id, each.record.key)
         for each in sightings
-        for asset_id in (*each.asset_ids, *each.moved_ids, *canonical.get(each.check.asset_id, ()))
+        for asset_id in (*each.asset_ids, *each.moved_ids, canonical_ids.get(each.check.asset_id))
+        if asset_id is not None
     }
-    by_host: dict[tuple[UUID, bytes], list[_Location]] = defaultdict(list)
-    for location in await query.fetch_all(conn, _OF_HOSTS, _Location, *columns(list(hosts))):
-        by_host[location.asset_id, location.key].append(location)
-    found: list[_Resident | _Location] = [*by_service.values(), *chain.from_iterable(by_host.values())]
-    stored = {each.fingerprint for each in found}
-    dismissed = {each.fingerprint for each in found if each.is_dismissed}
-    by_site: dict[tuple[object, ...], _Resident] = {}
-    released: set[UUID] = set()
-    successors: dict[bytes, bytes] = {}
-
-    def follow(fingerprint: bytes) -> bytes:
-        return follow(successors[fingerprint]) if fingerprint in successors else fingerprint
-
-    for each in sorted(sightings, key=lambda each: (each.check.job.observed_at, each.check.job.job_id)):
-        key, job = each.record.key, each.check.job
-        known = [by_host[asset_id, key] for asset_id in each.asset_ids]
-        if each.address is None and known[0]:
-            each.address = known[0][0].address
-        resident = by_service.get(each.service_key) or by_site.get(each.service_key[:-1])
-        linked = set(map(follow, _link(each, known, resident)))
-        if not linked and not any(known) and each.address:
-            related = [old for other in each.moved_ids for old in by_host[other, key]] or [
-                old
-                for other in canonical.get(each.check.asset_id, ())
-                for old in by_host[other, key]
-                if old.site == each.site
-            ]
-            linked = {
-                follow(old.fingerprint) for old in [old for old in related if _may_follow(old, None)][:1]
-            }
-        if len(existing := linked & stored) > 1:
-            each.fingerprint = await combine_findings(conn, job, existing, tracker)
-        else:
-            address = "" if each.site and not any(known) else each.address
-            place = (each.check.network_id, each.check.asset_id, key.hex(), address)
-            each.fingerprint = min(existing or linked, default=follow(digest(*map(str, place))))
-        successors |= dict.fromkeys(linked - {each.fingerprint}, each.fingerprint)
-        for asset_id, locations in zip(each.asset_ids, known, strict=True):
-            if all(location.address != each.address for location in locations):
-                seen = (each.address, each.site, job.observed_at)
-                locations.append(_Location(asset_id, key, each.fingerprint, *seen))
-            released |= {
-                old.id
-                for old in locations
-                if old.id and old.is_held and follow(old.fingerprint) != each.fingerprint
-            }
-        if each.address is not None:
-            by_service[each.service_key] = _Resident(each.fingerprint, each.fingerprint in dismissed)
-            if each.site:
-                by_site[each.service_key[:-1]] = by_service[each.service_key]
-    await drop_locations(conn, released)
-    for each in sightings:
-        each.fingerprint = follow(each.fingerprint)
+    locations = await query.fetch_all(conn, _OF_HOSTS, _Location, *columns(list(hosts)))
+    return _FindingIndex(by_service, locations, canonical_ids)
 
 
 def _link(sighting: Sighting, by_host: Sequence[list[_Location]], resident: _Resident | None) -> list[bytes]:
