@@ -9,7 +9,7 @@ import re
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import batched, chain
 from typing import Final, Self
 from uuid import UUID
 
@@ -65,8 +65,8 @@ class LargeList:
         for start, end in self.ranges:
             values: list[object] = orjson.loads(b"[" + self.body[start:end] + b"]")
             # Only objects and lists count towards the size of a range, so it can hold millions of numbers.
-            for first in range(0, len(values), RECORDS_PER_CHUNK):
-                yield values[first : first + RECORDS_PER_CHUNK]
+            for chunk in batched(values, RECORDS_PER_CHUNK, strict=False):
+                yield list(chunk)
 
 
 class LargeRecords(LazyRecords):

@@ -11,7 +11,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
-from itertools import product
+from itertools import batched, product
 from typing import Any, Final
 from uuid import UUID
 
@@ -302,8 +302,8 @@ class SweepActivities:
             nudged = 0 if cursor else await recovery.nudge_unowned(conn, PAGE_SIZE)
             found = await recovery.find_orphaned(conn, _parse_cursor(cursor), PAGE_SIZE)
         counts = SweepCounts(nudged, nudged)
-        for start in range(0, len(found), FINALIZE_BATCH_SIZE):
-            counts += await self._finalize(loop, found[start : start + FINALIZE_BATCH_SIZE])
+        for batch in batched(found, FINALIZE_BATCH_SIZE, strict=False):
+            counts += await self._finalize(loop, batch)
         return _page_result(found, counts)
 
     async def _finalize(self, loop: Loop, dispatch_ids: Sequence[UUID]) -> SweepCounts:

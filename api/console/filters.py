@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from itertools import batched
 from typing import Any, Final
 from uuid import UUID
 
@@ -107,7 +108,7 @@ def _describe_filter(name: str, texts: Sequence[str]) -> str:
 
 def split_batches(ids: list[UUID], size: int) -> list[list[UUID]]:
     ordered = sorted(ids)  # The lock order.
-    return [ordered[start : start + size] for start in range(0, len(ids), size)]
+    return [list(batch) for batch in batched(ordered, size, strict=False)]
 
 
 async def _list(

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from itertools import batched
 from time import perf_counter
 from typing import Final
 from uuid import UUID, uuid4
@@ -305,8 +306,7 @@ class OutboxRelay:
         Returns None if Redis rejected any event, for example because the event would leave a gap in the
         sequence numbers.
         """
-        for start in range(0, len(events), self._chunk_size):
-            chunk = events[start : start + self._chunk_size]
+        for chunk in batched(events, self._chunk_size, strict=False):
             is_valid = _validate(chunk)
             started = perf_counter()
             result = await self._publisher.publish(chunk, position.base)

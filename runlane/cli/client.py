@@ -9,7 +9,7 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import cache
-from itertools import pairwise
+from itertools import batched, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 from uuid import UUID
@@ -186,8 +186,7 @@ class ApiClient(RestClient):
         Raises:
             CommandError: A value was rejected. No value of the same request has been created.
         """
-        for start in range(0, len(values), _TARGETS_PER_IMPORT):
-            batch = values[start : start + _TARGETS_PER_IMPORT]
+        for batch in batched(values, _TARGETS_PER_IMPORT, strict=False):
             text = "\n".join(json.dumps({"value": value}) for value in batch)
             result = self.post("/v1/targets/import", {"text": text, "network": network})
             for error in get_field(result, "errors", list[Json]):

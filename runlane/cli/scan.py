@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Network, collapse_addresses, ip_network
+from itertools import batched
 from pathlib import Path
 from typing import Final, TextIO
 from uuid import UUID
@@ -252,8 +253,8 @@ async def _watch(client: ApiClient, run_id: str) -> Json:
 def _ensure_targets(client: ApiClient, request: ScanRequest) -> None:
     """Create the targets that no network has yet. If all exist, the key needs no permission to write."""
     values, known = list(request.targets), set[object]()
-    for start in range(0, len(values), _TARGETS_PER_LOOKUP):
-        rows = client.items("/v1/targets", {"value": values[start : start + _TARGETS_PER_LOOKUP]})
+    for batch in batched(values, _TARGETS_PER_LOOKUP, strict=False):
+        rows = client.items("/v1/targets", {"value": list(batch)})
         known.update(row["value"] for row in rows)
     try:
         list(client.add_targets([value for value in values if value not in known]))

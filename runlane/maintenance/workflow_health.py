@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from itertools import batched
 from typing import Final
 from uuid import UUID
 
@@ -131,8 +132,7 @@ async def find_problems(
     clock = asyncio.get_running_loop().time
     until = clock() + budget_s
     results: dict[UUID, WorkflowProblem | None] = {}
-    for start in range(0, len(run_ids), MAX_CONCURRENT_CHECKS):
-        group = run_ids[start : start + MAX_CONCURRENT_CHECKS]
+    for group in batched(run_ids, MAX_CONCURRENT_CHECKS, strict=False):
         found = await asyncio.gather(*(find_problem(client, run_id) for run_id in group))
         results.update(zip(group, found, strict=True))
         if clock() > until:

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
+from itertools import batched
 from typing import Final
 from uuid import UUID
 
@@ -48,9 +49,9 @@ async def stream_findings(
 
     async def read_parts() -> AsyncIterator[bytes]:
         yield encode_rows([_COLUMNS])
-        for start in range(0, len(ids), BATCH_SIZE):
+        for batch in batched(ids, BATCH_SIZE, strict=False):
             async with open_transaction() as own:
-                findings = await _read_batch(own, workspace_id, filters, ids[start : start + BATCH_SIZE])
+                findings = await _read_batch(own, workspace_id, filters, batch)
             yield await run_in_thread(workspace_id, partial(_encode, findings))
 
     return read_parts()

@@ -9,6 +9,7 @@ that both serve.
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
+from itertools import batched
 from pathlib import Path
 from typing import Final
 from uuid import UUID, uuid4
@@ -253,8 +254,8 @@ async def _cancel_unsubscribed(conn: Connection, workspace_id: UUID, name: str, 
     ids = await query.fetch_values(
         conn, _FIND_UNSUBSCRIBED, workspace_id=workspace_id, name=name, stopped_at=stopped_at
     )
-    for start in range(0, len(ids), CHUNK_SIZE):
-        await cancel_items(conn, workspace_id, ItemSelector(tuple(ids[start : start + CHUNK_SIZE])), audit)
+    for chunk in batched(ids, CHUNK_SIZE, strict=False):
+        await cancel_items(conn, workspace_id, ItemSelector(chunk), audit)
 
 
 async def unregister_kinds(conn: Connection, worker: str) -> None:

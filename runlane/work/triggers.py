@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
+from itertools import batched
 from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -271,8 +272,8 @@ async def enqueue_for_events(
         items = [
             replace(emitter, hops=count).pass_to(item) for (_, item), count in zip(own, hops, strict=True)
         ]
-        for start in range(0, len(items), MAX_ITEMS):
-            await enqueue(conn, workspace_id, items[start : start + MAX_ITEMS])
+        for batch in batched(items, MAX_ITEMS, strict=False):
+            await enqueue(conn, workspace_id, batch)
 
 
 def _schedule(kind: AnyKind) -> dict[str, object]:

@@ -8,6 +8,7 @@ import asyncio
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import batched
 from typing import Final
 
 import sqlalchemy
@@ -41,9 +42,9 @@ class Producer:
         options = {"workflow_name": "job", "queue_name": NAME, "app_version": NAME}
         if jobs and jobs[0]["action"] == WAIT:
             options |= {"workflow_name": WAIT, "queue_name": WAIT}
-        for offset in range(0, len(jobs), ENQUEUE_BATCH):
+        for batch in batched(jobs, ENQUEUE_BATCH, strict=False):
             with self._engine.begin() as conn:
-                for job in jobs[offset : offset + ENQUEUE_BATCH]:
+                for job in batch:
                     self._client.enqueue_in_transaction(conn, options, job)
 
     async def is_idle(self) -> bool:

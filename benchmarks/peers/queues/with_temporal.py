@@ -7,6 +7,7 @@ import asyncio
 import os
 from datetime import timedelta
 from functools import partial
+from itertools import batched
 from typing import Final
 from uuid import uuid4
 
@@ -119,9 +120,9 @@ class Producer:
         if action in LOADS:
             await LOADS[action].run(self._execute_steady, jobs[0]["number"])
             return
-        for offset in range(0, len(jobs), JOBS_PER_WORKFLOW):
+        for batch in batched(jobs, JOBS_PER_WORKFLOW, strict=False):
             handle = await self._client.start_workflow(
-                Jobs.run, jobs[offset : offset + JOBS_PER_WORKFLOW], id=str(uuid4()), task_queue=TASK_QUEUE
+                Jobs.run, list(batch), id=str(uuid4()), task_queue=TASK_QUEUE
             )
             self._results.append(asyncio.create_task(handle.result()))
 

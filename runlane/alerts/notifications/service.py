@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
+from itertools import batched
 from typing import Any, Final
 from uuid import UUID
 
@@ -354,9 +355,9 @@ def _split_audiences(audiences: dict[UUID, Audience], size: int) -> Iterator[dic
     Each chunk maps workspace ids to the recipients from that workspace.
     """
     recipients = [(key, name) for key, audience in audiences.items() for name in sorted(audience.eligible)]
-    for start in range(0, len(recipients), size):
+    for batch in batched(recipients, size, strict=False):
         chunk: dict[UUID, set[str]] = defaultdict(set)
-        for workspace_id, name in recipients[start : start + size]:
+        for workspace_id, name in batch:
             chunk[workspace_id].add(name)
         yield {key: replace(audiences[key], eligible=frozenset(subset)) for key, subset in chunk.items()}
 

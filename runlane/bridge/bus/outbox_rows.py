@@ -12,7 +12,7 @@ The view `outbox` decodes both formats in SQL.
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import count, groupby
+from itertools import batched, count, groupby
 from typing import Final
 from uuid import UUID
 
@@ -107,8 +107,7 @@ def _build_template_rows(
     text = _encode(example, None, prefix, trace)
     length = len(text) + 2 * _ID_LENGTH
     row_size = min(MAX_BATCH_EVENTS, MAX_BATCH_LENGTH // length + 1)
-    for start in range(0, len(ids_by_event), row_size):
-        chunk = ids_by_event[start : start + row_size]
+    for chunk in batched(ids_by_event, row_size, strict=False):
         values: list[str] = []
         for ids in map(template.format_ids, chunk):
             values.append(names.event_id_bytes(name, prefix + ids[0], ordinal).hex())

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import batched
 from operator import itemgetter
 from typing import Any, Final
 from uuid import UUID
@@ -147,8 +148,7 @@ async def _judge(conn: Connection, workspace_id: UUID, host_ids: Sequence[UUID])
     """Return a table of the `id`, `check_state` and `tried_at` that hosts have now."""
     states = []
     times = []
-    for start in range(0, len(host_ids), CHUNK_SIZE):
-        chunk = host_ids[start : start + CHUNK_SIZE]
+    for chunk in batched(host_ids, CHUNK_SIZE, strict=False):
         checks = await load_checks(conn, workspace_id, chunk)
         states += [checks[each] for each in chunk]
         times += [checks.tried_at.get(each) for each in chunk]

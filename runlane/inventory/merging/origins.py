@@ -7,6 +7,7 @@ A host has at most one row for each method, tool and source, so repeated scans a
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import batched
 from typing import Final, NamedTuple, Self
 from uuid import UUID
 
@@ -193,8 +194,8 @@ WHERE workspace_id = $1 AND kind = 'source' AND reference = $2 AND last_seen <> 
 
 async def record_origins(conn: Connection, sightings: Sequence[Sighting]) -> None:
     """Add the sightings to the origins of their hosts. Idempotent, and independent of the order of calls."""
-    for start in range(0, len(sightings), CHUNK_SIZE):
-        await conn.execute(_RECORD, *columns(sightings[start : start + CHUNK_SIZE]))
+    for chunk in batched(sightings, CHUNK_SIZE, strict=False):
+        await conn.execute(_RECORD, *columns(chunk))
 
 
 async def list_origins(conn: Connection, workspace_id: UUID, asset_id: UUID) -> list[Origin]:
@@ -218,8 +219,8 @@ async def record_listing(conn: Connection, workspace_id: UUID, listing: Listing)
     now: datetime = await conn.fetchval("SELECT clock_timestamp()")
     names = sorted(listing.hosts)
     chunks = [
-        await conn.fetch(_FIND_TARGETS, workspace_id, network_id, names[start : start + CHUNK_SIZE])
-        for start in range(0, len(names), CHUNK_SIZE)
+        await conn.fetch(_FIND_TARGETS, workspace_id, network_id, chunk)
+        for chunk in batched(names, CHUNK_SIZE, strict=False)
     ]
     hosts = [host for chunk in chunks for host in chunk]
     # A lock for each target's own host could exhaust PostgreSQL's lock table.

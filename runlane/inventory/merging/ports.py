@@ -4,6 +4,7 @@
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import batched
 from typing import Final
 from uuid import UUID
 
@@ -244,9 +245,9 @@ async def copy_shared_scans(conn: Connection, jobs: Sequence[MergeJob]) -> Async
     for job_id, assets in Counter(row["job_id"] for row in rows).items():
         if assets * len(by_id[job_id].records) > MAX_COPIED_RECORDS:
             raise ValueError(f"Job {job_id} found too many ports to store them for {assets} more hosts.")
-    for start in range(0, len(rows), CHUNK_SIZE):
+    for chunk in batched(rows, CHUNK_SIZE, strict=False):
         copies = []
-        for job_id, asset_id, target_id, host in rows[start : start + CHUNK_SIZE]:
+        for job_id, asset_id, target_id, host in chunk:
             job = by_id[job_id]
             records = [_copy_record(each, host) for each in job.records if isinstance(each, PortRecord)]
             copies.append(replace(job, asset_id=asset_id, target_id=target_id, records=records))

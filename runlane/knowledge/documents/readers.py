@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from itertools import pairwise
+from itertools import batched, pairwise
 from typing import Any, Final
 
 import orjson
@@ -188,8 +188,7 @@ def split_nodes(root: Json, kind: DocumentFormat) -> list[Node]:
     entries = _entries(root, kind)
     size = 1 if kind in (DocumentFormat.CVE, DocumentFormat.OSV) else ENTRIES_PER_NODE
     nodes = []
-    for start in range(0, len(entries), size):
-        group = entries[start : start + size]
+    for group in batched(entries, size, strict=False):
         headings: tuple[str, ...] = ()
         if size == 1:
             metadata = read_metadata(group[0], kind)

@@ -13,6 +13,7 @@ Source: work queue specification, "Truth Maintenance".
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from itertools import batched
 from typing import Final
 from uuid import UUID, uuid4
 
@@ -103,7 +104,7 @@ async def request_recompute(session: Session, slot_ids: Collection[UUID]) -> Non
     """Mark slots as out of date, and queue the work items that recompute their values."""
     if refs := tuple(sorted(map(str, slot_ids))):
         await session.update(slots, query.any_of(slots.c.id, slot_ids), is_pending=True)
-        pages = [refs[start : start + PAGE_SIZE] for start in range(0, len(refs), PAGE_SIZE)]
+        pages = batched(refs, PAGE_SIZE, strict=False)
         await session.enqueue(kinds.TM_RECOMPUTE, [payloads.StaleSlots(slot_ids=page) for page in pages])
 
 

@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
+from itertools import batched
 from secrets import token_hex
 from typing import Any, Final
 from uuid import UUID
@@ -206,8 +207,8 @@ async def match(session: Session, *conditions: Condition) -> int:
         if current != service.digest:
             service.digest = "" if pending else current
             changed.append(service)
-    for start in range(0, len(changed), SERVICES_PER_WRITE):
-        await _write(session, changed[start : start + SERVICES_PER_WRITE], results, pending)
+    for batch in batched(changed, SERVICES_PER_WRITE, strict=False):
+        await _write(session, batch, results, pending)
     return len(changed)
 
 

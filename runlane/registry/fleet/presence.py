@@ -13,7 +13,7 @@ around the time of a PostgreSQL or Temporal outage, or together with many other 
 
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
-from itertools import groupby
+from itertools import batched, groupby
 from typing import Final, Literal
 from uuid import UUID
 
@@ -274,8 +274,7 @@ async def notify_workers(conn: Connection, rows: Sequence[Record]) -> None:
     running = sorted((str(r["worker_id"]), str(r["id"]), r["attempt"]) for r in rows if r["worker_id"])
     for worker_id, jobs in groupby(running, key=lambda job: job[0]):
         pairs = [[job_id, attempt] for _, job_id, attempt in jobs]
-        for start in range(0, len(pairs), MAX_JOBS_PER_MESSAGE):
-            chunk = pairs[start : start + MAX_JOBS_PER_MESSAGE]
+        for chunk in batched(pairs, MAX_JOBS_PER_MESSAGE, strict=False):
             await send_control_message(conn, {"kind": "cancel_jobs", "worker": worker_id, "jobs": chunk})
 
 

@@ -6,6 +6,7 @@ deny list, which they apply to the addresses that they resolve.
 """
 
 from collections.abc import Mapping, Sequence
+from itertools import batched
 from typing import Final
 from uuid import UUID
 
@@ -158,7 +159,6 @@ async def _skip_and_publish(
     conn: Connection, statement: str, selection: object, reason: str = OUT_OF_SCOPE
 ) -> int:
     rows = await query.fetch_records(conn, statement, selection=selection, reason=reason)
-    for start in range(0, len(rows), outbox.INSERT_CHUNK):
-        chunk = rows[start : start + outbox.INSERT_CHUNK]
+    for chunk in batched(rows, outbox.INSERT_CHUNK, strict=False):
         await outbox.insert(conn, [job_skipped_event(row, row["run_id"], reason) for row in chunk])
     return len(rows)

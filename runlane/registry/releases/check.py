@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
+from itertools import batched
 from typing import Final, cast
 from uuid import UUID
 
@@ -235,8 +236,8 @@ class _Check:
         names = list(self._modules)
         self._versions = await load_versions(conn, [workspace_id], application, names)
         runs = await conn.fetch(_RUN_IDS, workspace_id, application, names)
-        for start in range(0, len(runs), _BATCH_SIZE):
-            has_ended = {row[0]: row[1] for row in runs[start : start + _BATCH_SIZE]}
+        for rows in batched(runs, _BATCH_SIZE, strict=False):
+            has_ended = {row[0]: row[1] for row in rows}
             batch = await self._loader.load_runs(list(has_ended))
             large = {run_id: batch.pop(run_id) for run_id in list(batch) if has_large_values(batch[run_id])}
             await run_in_thread(workspace_id, partial(self._judge_runs, batch, has_ended))

@@ -7,6 +7,7 @@ IDs of the others, to which the inventory merge copies the result.
 
 import math
 from collections.abc import Mapping, Sequence
+from itertools import batched
 from typing import Final
 
 from runlane.db import query
@@ -156,7 +157,7 @@ def _split_ports(subjects: list[Subject], config: Mapping[str, object]) -> list[
     ports = parse_ports(config.get("ports"))
     if len(ports) <= PORTS_PER_JOB:
         return subjects
-    parts = [format_ports(ports[at : at + PORTS_PER_JOB]) for at in range(0, len(ports), PORTS_PER_JOB)]
+    parts = [format_ports(part) for part in batched(ports, PORTS_PER_JOB, strict=False)]
     return [
         dict(
             subject,
