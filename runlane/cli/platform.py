@@ -28,7 +28,7 @@ from runlane.cli.client import (
     read_profile,
     write_profile,
 )
-from runlane.cli.commands.migration import describe_rebuilds, inspect_installation, migrate_database
+from runlane.cli.commands.migration import inspect_installation, migrate_database, print_rebuilds
 from runlane.cli.local_credential import ensure_local_credential
 from runlane.cli.output import note
 from runlane.cli.seed import Seeded, register_connectors, seed_workspace
@@ -53,6 +53,7 @@ from runlane.scanning.worker.credentials import delete_credential, load_credenti
 from runlane.settings import Settings, describe_unknown_variables
 from runlane.work.applications import LIVE_FOR
 from runlane.work.credentials import WorkspaceChoice, build_url, split_url
+from runlane.work.runner.process import Program
 from runlane.work.worker_scopes import load_own_scope
 
 PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -174,7 +175,12 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
             stack.check_port("api")
         url = f"http://127.0.0.1:{stack.port('api')}"
         settings = _settings(stack.environment() | {"RUNLANE_API_URL": url})
-        await _migrate(stack, settings, enable_noop=options.enable_noop)
+        try:
+            # An application that cannot load, as with an old SDK, must not cost the installation its version.
+            program = settings.work_apps and await load_configured_application(settings, options.python)
+            await _migrate(stack, settings, enable_noop=options.enable_noop)
+        finally:
+            upgrade_backup.drop_draft(stack.folder)
         seeded = await _seed(options, settings)
         if manifests := [command.manifest for command in commands.values()]:
             await register_connectors(settings, UUID(seeded.profile.workspace_id), manifests)
@@ -182,8 +188,8 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
             worker_url = await ensure_local_credential(settings, stack.folder, options.workspaces)
             stack.export({"RUNLANE_DATABASE_WORKER_URL": worker_url})
             settings = settings.model_copy(update={"database_worker_url": worker_url})
-        if settings.work_apps:
-            await _check_application(settings, options.python)
+        if program:
+            await _check_application(settings, program)
         names, waiting = await _choose_processes(options, settings, seeded)
         start = partial(_start_processes, stack, options, seeded)
         await _run_together(stack.start_temporal_ui(), start(names))
@@ -197,19 +203,15 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
 
 async def _migrate(stack: Stack, settings: Settings, *, enable_noop: bool) -> None:
     """Bring the database to this version, and keep the backup if that is an upgrade."""
-    try:
-        state, in_use = await inspect_installation(settings)
-        if not (state.is_current or state.is_empty or state.is_interrupted):
-            if not (backup := upgrade_backup.keep_draft(stack.folder)):
-                raise StackError(
-                    "The database must be upgraded, but Runlane cannot back it up. Make a backup, run "
-                    "`runlane admin migrate`, and start again. See docs/operations/upgrading.md."
-                )
-            note(f"Upgrading. To roll back, restore {backup}.")
-    finally:
-        upgrade_backup.drop_draft(stack.folder)
-    if in_use:
-        note(describe_rebuilds(in_use, {}))
+    state, in_use = await inspect_installation(settings)
+    if not (state.is_current or state.is_empty or state.is_interrupted):
+        if not (backup := upgrade_backup.keep_draft(stack.folder)):
+            raise StackError(
+                "The database must be upgraded, but Runlane cannot back it up. Make a backup, run "
+                "`runlane admin migrate`, and start again. See docs/operations/upgrading.md."
+            )
+        note(f"Upgrading. To roll back, restore {backup}.")
+    print_rebuilds(in_use, {})
     # In a process of its own, so that Alembic does not stay in the supervisor's memory.
     migration = ProcessSpec("migrate", python_argv("runlane.cli", "admin", "migrate"))
     apply = None if state.is_current else partial(stack.run_once, migration)
@@ -275,9 +277,8 @@ async def _wait_until_scanner_is_used(database_url: str) -> None:
             )
 
 
-async def _check_application(settings: Settings, python: str) -> None:
+async def _check_application(settings: Settings, program: Program) -> None:
     """Raise the application's errors here, because otherwise only its worker's log would have them."""
-    program = await load_configured_application(settings, python)
     worker_url = settings.database_worker_url
     async with open_connection(worker_url) as conn:
         scope = await load_own_scope(conn)

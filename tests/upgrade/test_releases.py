@@ -165,6 +165,11 @@ async def test_old_programs_after_an_upgrade_and_a_rollback(tmp_path, environmen
     assert installation.work["shop_sagas"]["trip"] in listed["@"]["runs"], "It owes a compensation."
     assert installation.work["shop_tasks"]["approved"] in listed[""]["runs"], "It only calls tasks."
 
+    old_sdk = ("--app", "shop_tasks", "--app-dir", str(copy_application(folder)), "--python", python)
+    up = await run_command(folder, "up", "--detach", *old_sdk, env=stack_environment() | SETTINGS)
+    assert "runlane-sdk does not match the server's version" in up.err
+    assert list((folder / "backups").iterdir()) == [], "The database has not been touched."
+
     async with run_shop(folder, sys.executable) as new:
         await new.wait_for(IS_REPLACED)
         await new.wait_for(ALL_ARE_ADOPTED)
