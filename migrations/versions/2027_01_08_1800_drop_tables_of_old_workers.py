@@ -20,7 +20,8 @@ UPDATE workflow_definitions SET declaration = registration WHERE registration IS
 ALTER TABLE workflow_definitions DROP registration;
 
 -- A worker of 0.3.0 announced no code. Its row still tells to which release its tasks belong.
-UPDATE release_workers SET code = '', live_until = least(live_until, now()), answered_at = now()
+UPDATE release_workers
+SET code = '', live_until = least(live_until, clock_timestamp()), answered_at = clock_timestamp()
 WHERE code IS NULL;
 ALTER TABLE release_workers DROP release, DROP digests, ALTER code SET NOT NULL;
 DROP TABLE releases, workflow_registrations;

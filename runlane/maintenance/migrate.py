@@ -51,8 +51,8 @@ CREATE OR REPLACE FUNCTION runlane_version() RETURNS text LANGUAGE sql STABLE RE
 """
 # The fence has stopped whatever was still online.
 _FORGET_PROCESSES: Final = """
-UPDATE work_kinds SET live_until = now() WHERE live_until > now();
-UPDATE release_workers SET live_until = now() WHERE live_until > now();
+UPDATE work_kinds SET live_until = clock_timestamp() WHERE live_until > clock_timestamp();
+UPDATE release_workers SET live_until = clock_timestamp() WHERE live_until > clock_timestamp();
 DELETE FROM process_heartbeats
 """
 _RECORD_UPGRADE: Final = "INSERT INTO upgrades (version) SELECT $1 WHERE EXISTS (SELECT FROM workspaces)"

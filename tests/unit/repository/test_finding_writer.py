@@ -51,10 +51,12 @@ def test_no_other_module_writes_the_status() -> None:
     assert [path for path, text in sources.items() if path != WRITER and writes_status(text)] == []
 
 
-def test_no_trigger_watches_findings() -> None:
-    schema = "".join(path.read_text() for path in (ROOT / "migrations").rglob("*.sql"))
+def test_triggers_on_findings_only_mark_the_summaries_of_hosts() -> None:
+    schema = (ROOT / "migrations/schema.sql").read_text()
 
-    assert not re.search(r"CREATE TRIGGER[^;]* ON (vulnerabilities|finding_\w+)", schema)
+    triggers = re.findall(r"CREATE TRIGGER (\w+) [^;]*? ON (?:vulnerabilities|finding_\w+) ", schema)
+
+    assert set(triggers) == {"summarize_changed", "summarize_new"}
 
 
 @pytest.mark.parametrize(

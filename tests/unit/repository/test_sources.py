@@ -37,11 +37,13 @@ def test_source_has_no_forbidden_pattern(pattern: str) -> None:
     assert [place for place, line in _lines(*PRODUCT) if re.search(pattern, line)] == []
 
 
-def test_only_feeds_open_archives_and_they_extract_nothing() -> None:
+def test_only_feeds_and_backups_open_archives_and_they_extract_nothing() -> None:
     users = {place.split(":")[0] for place, line in _lines(*PRODUCT) if re.search(r"\b(zip|tar)file\b", line)}
 
-    assert users == {"runlane/knowledge/feeds/files.py"}
-    assert ".extract(" not in (ROOT / users.pop()).read_text()
+    assert users == {"runlane/knowledge/feeds/files.py", "runlane/local/embedded/upgrade_backup.py"}
+    assert [
+        name for name in users if ".extract" in (ROOT / name).read_text().replace(".extractfile", "")
+    ] == []
 
 
 def test_possessive_groups_are_atomic() -> None:
