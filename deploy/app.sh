@@ -46,11 +46,12 @@ write_settings() {
 
 start_workers() {
     local limit_s
+    require_installed_version
     has_image "$APP_IMAGE" || docker pull "$APP_IMAGE" >&2 || fail "Cannot find the image $APP_IMAGE. Build it, or check its name."
     [[ $(docker image inspect --format '{{.Config.Entrypoint}} {{.Config.Cmd}}' "$APP_IMAGE") == *'worker queue'* ]] ||
         fail "The command of $APP_IMAGE starts no queue worker. Build the stage \`worker\` of docs/guides/production.md."
     docker network inspect "${INSTALLATION}_applications" >/dev/null 2>&1 ||
-        fail 'Runlane is not running with the files in this folder. Run deploy/upgrade.sh, or deploy/install.sh.'
+        fail 'Runlane is not running. Run deploy/install.sh.'
     write_settings
     mkdir -p $app_credentials
     [[ -s $app_credentials/$APP_CREDENTIAL ]] ||
@@ -60,12 +61,11 @@ start_workers() {
         fail "Cannot set up the credential $APP_CREDENTIAL. The reason is above. For a new password, delete $app_credentials/$APP_CREDENTIAL."
     limit_s=$(get_setting START_TIMEOUT_S)
     if ! compose up --wait --wait-timeout "${limit_s:-900}" >&2; then
-        compose logs --tail 30 | tee "$temporary/log" >&2
+        compose logs --tail 30 >&2
         # Left to restart, it could become ready after a later release, and replace that.
         compose down >&2
-        ! grep -q 'RUNLANE_DATABASE_SYSTEM_URL is not set' "$temporary/log" ||
-            say "An image needs --app in its command, and a later Runlane than 0.3.0. Rebuild it with this version's wheels."
-        fail "The workers of $APP_IMAGE did not become ready, and were removed. The reason is above."
+        fail "The workers of $APP_IMAGE did not become ready, and were removed. The reason is above." \
+            'An image needs --app in its command, and the wheels of the installed version of Runlane.'
     fi
     say "The workers of $APP_IMAGE are running with the credential $APP_CREDENTIAL."
     compose logs --no-log-prefix | grep -E 'release_(not_)?current' | tail -n 1 | grep release_not_current >&2 || true
@@ -124,19 +124,11 @@ APP_WORKSPACES=$(printf '%s\n' "${workspaces[@]}" | LC_ALL=C sort -u | paste -sd
 APP_CREDENTIAL=$(name_credential)
 export APP_WORKSPACES APP_CREDENTIAL
 name=${APP_IMAGE##*/} && name=${name,,}
-prefix=$INSTALLATION-${name//[^a-z0-9]/-}
-project=$prefix-$(checksum <<<"$APP_IMAGE $APP_WORKSPACES")
-if [[ $command == start ]]; then
-    start_workers
-    exit
-fi
-
-projects=("$project")
-# Version 0.3.0 named its projects after the image alone. If a rebuilt image runs beside those workers, they go first.
-[[ -n $APP_WORKSPACES ]] || projects=("$prefix-$(checksum <<<"$APP_IMAGE")" "$project")
-for project in "${projects[@]}"; do
-    [[ -n $(compose ps --all --quiet) ]] || continue
-    if [[ $command == stop ]]; then compose down >&2; else compose logs; fi
-    exit
-done
-fail "$APP_IMAGE has no workers with this choice of workspaces. See: deploy/app.sh list"
+project=$INSTALLATION-${name//[^a-z0-9]/-}-$(checksum <<<"$APP_IMAGE $APP_WORKSPACES")
+[[ $command == start || -n $(compose ps --all --quiet) ]] ||
+    fail "$APP_IMAGE has no workers with this choice of workspaces. See: deploy/app.sh list"
+case $command in
+start) start_workers ;;
+stop) compose down >&2 ;;
+logs) compose logs ;;
+esac

@@ -6,6 +6,7 @@
 . "$(dirname "$0")/common.sh"
 
 [[ $# -le 1 && ${1:-} != -* ]] || usage
+require_no_upgrade
 folder=$(absolute "${1:-$PWD/backups/$(date -u +%Y%m%dT%H%M%SZ)}")
 [[ ! -e $folder ]] || fail "$folder exists. Name a new folder."
 require_installation

@@ -24,6 +24,7 @@ umask 022
 secrets=deploy/secrets
 # The database URLs of deploy/app.sh, in one file for each credential.
 app_credentials=$secrets/applications
+init_sql=runlane/local/embedded/postgres-init.sql
 # The tags that have started successfully, oldest first.
 versions=deploy/versions
 # The images of a release, by their target in the Dockerfile. Each installation adds runlane-tasks.
@@ -56,6 +57,8 @@ set_setting() {
     (umask 077 && printf '%s\n' ${others:+"$others"} "$1=$2" >.env)
 }
 
+unset_setting() { ! grep -qs "^$1=" .env || sed -i --follow-symlinks "/^$1=/d" .env; }
+
 require_docker() {
     docker compose version >/dev/null 2>&1 || fail 'Install Docker and its Compose plugin, version 2.20 or later.'
     docker ps >/dev/null || fail 'Cannot reach the Docker engine. Start it, or join the group `docker`.'
@@ -64,8 +67,24 @@ require_docker() {
 require_installation() {
     require_docker
     [[ -n $(get_setting RUNLANE_TAG) ]] || fail "Runlane is not installed in $PWD. Run deploy/install.sh."
-    # Compose needs this file, which an installation of 0.3.0 lacks.
+    # Compose needs every file of this version, even before the upgrade to it.
     [[ -e $secrets/tasks.env ]] || deploy/make-secrets.sh
+}
+
+require_no_upgrade() {
+    local backup
+    backup=$(get_setting UPGRADE_BACKUP)
+    [[ -z $backup ]] || fail "An upgrade is unfinished. Repeat deploy/upgrade.sh, or restore the backup that it made ($backup)."
+}
+
+# Whether the images of a tag exist, and belong with the files in this folder.
+can_start() { [[ $1 == "$release"-* ]] && has_images "$1"; }
+
+# Only deploy/upgrade.sh may change the version, because it stops the processes and makes a backup first.
+require_installed_version() {
+    require_no_upgrade
+    can_start "$(get_setting RUNLANE_TAG)" ||
+        fail "The installed images ($(get_setting RUNLANE_TAG)) are missing, or are not of this folder's version $release. Run deploy/upgrade.sh."
 }
 
 # Usage: project_name [OPTION OF `docker compose`]... Compose finds volumes by this name, which checkouts may share.
@@ -75,6 +94,16 @@ project_name() {
 
 # Usage: list_app_workers [OPTION OF `docker ps`]... Lists the containers of deploy/app.sh.
 list_app_workers() { docker ps --all --filter "label=runlane.app-of=$(project_name)" "$@"; }
+
+# Usage: inspect FORMAT. Describes the containers on standard input.
+inspect() { xargs --no-run-if-empty docker inspect --format "$1"; }
+
+remove_app_workers() {
+    local projects name
+    projects=$(list_app_workers --format '{{.Label "com.docker.compose.project"}}' | sort -u)
+    list_app_workers --quiet | xargs --no-run-if-empty docker rm --force >/dev/null
+    for name in $projects; do docker network prune --force --filter "label=com.docker.compose.project=$name" >/dev/null; done
+}
 
 has_data() { docker volume inspect "$1_postgres-data" >/dev/null 2>&1; }
 
@@ -240,25 +269,15 @@ provide_images() {
     else
         docker tag "runlane:$tag" "runlane-tasks:$tag"
     fi
-    [[ $images_from == "$(get_setting IMAGES_FROM)" ]] || set_setting IMAGES_FROM "$images_from"
 }
 
-# Usage: require_credential_support TAG. In the images of 0.3.0, one worker runs both Runlane's tasks and the operator's.
-require_credential_support() {
-    docker run --rm --network none "runlane:$1" admin credential --help >/dev/null 2>&1 ||
-        fail "The images of $1 do not work with this docker-compose.yml. Use the files of their version, or run deploy/upgrade.sh."
-}
+remember_source() { [[ $images_from == "$(get_setting IMAGES_FROM)" ]] || set_setting IMAGES_FROM "$images_from"; }
 
-# Keeps the installed version if its images exist. Otherwise provides and selects those of this folder's version.
+# Provides the images of this folder's version, and makes them the installed ones.
 select_images() {
-    tag=$(get_setting RUNLANE_TAG)
-    if [[ -s $versions ]] && has_images "$tag"; then
-        require_credential_support "$tag"
-        say "Keeping version $tag. Run deploy/upgrade.sh to install other images, code or tasks."
-    else
-        provide_images
-        set_setting RUNLANE_TAG "$tag"
-    fi
+    provide_images
+    remember_source
+    set_setting RUNLANE_TAG "$tag"
 }
 
 run_once() { docker compose --progress quiet run --rm --no-deps -T "$@"; }
@@ -267,21 +286,33 @@ run_sql() { docker compose exec -T postgres psql --username postgres --dbname ru
 # Compose has no option that labels the files of secrets.
 label_secrets() { ! selinuxenabled 2>/dev/null || chcon -R -t container_file_t $secrets; }
 
-# Creates the roles that a migration needs, and sets their passwords. The container may still have the previous
-# version's scripts mounted, so it gets both from here.
-prepare_database() {
-    docker compose exec -T --env RUNLANE_POSTGRES_INIT_SQL=- postgres sh -c "$(<deploy/postgres-init.sh)" \
-        <runlane/local/embedded/postgres-init.sql >&2 || fail 'Cannot set up the roles in PostgreSQL. The reason is above.'
+# Runs deploy/postgres-init.sh with the SQL on standard input. The container may have another version's files mounted.
+run_init_sql() {
+    docker compose exec -T --env RUNLANE_POSTGRES_INIT_SQL=- postgres sh -c "$(<deploy/postgres-init.sh)" >&2 ||
+        fail 'Cannot set up the roles in PostgreSQL. The reason is above.'
 }
 
-# Usage: apply_credential FILE WORKSPACES [OPTION]. Creates or updates the worker's credential whose URL is in the file.
+# Creates the roles that a migration needs, and sets their passwords.
+prepare_database() { run_init_sql <$init_sql; }
+
+# Before a migration: in a database without credentials, deploy/tasks has served all workspaces, and must go on doing so.
+keep_task_workspaces() {
+    local is_needed
+    [[ -n $(get_setting RUNLANE_WORK_APPS) && -z $(get_setting TASKS_WORKSPACES) ]] || return 0
+    is_needed=$(run_sql <<<"SELECT to_regclass('worker_credentials') IS NULL AND count(*) > 1 FROM workspaces")
+    [[ $is_needed == t ]] || return 0
+    set_setting TASKS_WORKSPACES '*'
+    say 'deploy/tasks keeps serving all workspaces. To limit it, change TASKS_WORKSPACES in .env.'
+}
+
+# Usage: apply_credential FILE WORKSPACES. Creates or updates the worker's credential whose URL is in the file.
 # WORKSPACES is a comma-separated list, `*` for all, or empty for the default of `runlane admin credential apply`.
 apply_credential() {
     local names options=(--all-workspaces)
     IFS=, read -ra names <<<"${2//, /,}"
     [[ $2 == '*' ]] || options=("${names[@]/#/--workspace=}")
     RUNLANE_DATABASE_WORKER_URL=$(<"$1") run_once --env RUNLANE_DATABASE_WORKER_URL admin \
-        admin credential apply "${options[@]}" "${@:3}" </dev/null >&2
+        admin credential apply "${options[@]}" </dev/null >&2
 }
 
 # Writes the files that applications' workers get instead of .env and deploy/files, which can hold Runlane's secrets.
@@ -299,7 +330,7 @@ write_worker_files() {
 up() {
     local id service state limit_s
     # The containers' users must read these, whatever the umask of the clone was.
-    chmod a+rX deploy/{*.conf,*.yaml,postgres-init.sh,temporal-*.sh,files,monitoring{,/*}} runlane/local/embedded/postgres-init.sql
+    chmod a+rX deploy/{*.conf,*.yaml,postgres-init.sh,temporal-*.sh,files,monitoring{,/*}} $init_sql
     label_secrets
     limit_s=$(get_setting START_TIMEOUT_S)
     ! timeout --foreground "${limit_s:=900}" docker compose up --wait "$@" >&2 || return 0
@@ -313,7 +344,7 @@ up() {
     fail "The services above failed, or were not healthy within $limit_s s. Remove the cause and run this again."
 }
 
-# Usage: start TAG [OPTION OF `runlane admin init`]... Running processes are replaced only after the migration succeeds.
+# Usage: start TAG [OPTION OF `runlane admin init`]... Running processes are replaced only after that succeeds.
 start() {
     local profile key
     export RUNLANE_TAG=$1
@@ -330,7 +361,7 @@ start() {
     printf '%s' "$key" >$secrets/runlane_worker_enrollment_key
     printf '%s\n' "$profile" >$secrets/cli.json
     if [[ -n $(get_setting RUNLANE_WORK_APPS) ]]; then
-        apply_credential $secrets/runlane_database_worker_url "$(get_setting TASKS_WORKSPACES)" --upgrade ||
+        apply_credential $secrets/runlane_database_worker_url "$(get_setting TASKS_WORKSPACES)" ||
             fail 'Cannot set up the credential of deploy/tasks. Name its workspaces as TASKS_WORKSPACES in .env, or for a new' \
                 "password, delete $secrets/runlane_database_worker_url."
     fi

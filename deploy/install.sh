@@ -107,7 +107,12 @@ if [[ -z $feeds && ! -s $versions ]]; then
         [[ ${answer:-y} != [yY]* ]] || feeds=public
     fi
 fi
-select_images
+if [[ -s $versions ]]; then
+    require_installed_version
+    say "Keeping version $(get_setting RUNLANE_TAG). Run deploy/upgrade.sh to install other images, code or tasks."
+else
+    select_images
+fi
 start "$(get_setting RUNLANE_TAG)" "${allow[@]}"
 if [[ -n $email ]]; then
     say "If your browser does not trust the certificate, import $secrets/ca.pem. Sign in as $email:"

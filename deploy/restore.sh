@@ -2,8 +2,8 @@
 # usage: deploy/restore.sh FOLDER [--replace] [--registry HOST[/PATH] | --archive FILE | --build]
 #
 # Restore a backup of deploy/backup.sh and start Runlane. It also works in a new clone on another machine.
-# --replace is required if an installation has data, which is then lost. Missing images come from the source
-# that the saved installation used, unless you name another.
+# --replace is required if an installation has data, which is then lost. The backup of an earlier version is upgraded
+# to this folder's version. Missing images come from the source that the saved installation used, unless you name another.
 . "$(dirname "$0")/common.sh"
 
 # A dump has no roles, but fails to restore if a grant names a missing one. The migration restores their logins.
@@ -24,11 +24,8 @@ fetch_images "$images_from"
 # Nothing is replaced unless this image can read the dump.
 image=$(list_upstream_images | grep ^postgres:)
 docker run --rm --interactive --network none --entrypoint sh "$image" \
-    -c 'pg_restore --data-only --table alembic_version --file - && cat >/dev/null' <"$folder/runlane.dump" >/dev/null ||
+    -c 'pg_restore --file /dev/null && cat >/dev/null' <"$folder/runlane.dump" >/dev/null ||
     fail "Cannot read $folder/runlane.dump with the image $image. Nothing was changed. Remove the cause above, or add --archive."
-
-tag=$(tar -xzOf "$folder/config.tar.gz" .env | sed -n 's/^RUNLANE_TAG=//p')
-! has_images "$tag" || require_credential_support "$tag"
 
 projects=$(
     docker compose config 2>/dev/null | sed -n 's/^name: //p' || true
@@ -47,10 +44,9 @@ if [[ -e .env ]]; then
 fi
 tar -xzpf "$folder/config.tar.gz" --no-same-owner
 deploy/make-secrets.sh
-select_images
+can_start "$(get_setting RUNLANE_TAG)" || select_images
 # They would run the restored tasks before those are paused.
-mapfile -t app_workers < <(list_app_workers --quiet)
-[[ -z ${app_workers[*]} ]] || docker rm --force "${app_workers[@]}" >/dev/null
+remove_app_workers
 docker compose down --remove-orphans
 # Temporal and Valkey start empty. Runlane rebuilds their state from its own database.
 run_once volumes 'find postgres valkey s3 -mindepth 1 -delete; rm -rf scan/worker*; tar -xz --numeric-owner' \
@@ -60,6 +56,7 @@ create_worker_roles
 docker compose exec -T postgres pg_restore --username postgres --dbname runlane --single-transaction <"$folder/runlane.dump"
 docker compose exec -T postgres psql --username postgres --dbname runlane --quiet --command ANALYZE </dev/null
 prepare_database
+keep_task_workspaces
 up s3
 run_once admin admin migrate </dev/null
 run_once admin admin restored </dev/null

@@ -8,11 +8,7 @@
 . "$(dirname "$0")/common.sh"
 
 rotate_system() {
-    local old password url rotated_at
-    # Only the containers that version 0.3.0 started lack this label.
-    old=$(list_app_workers --format '{{if not (.Label "runlane.credential")}}{{.Image}}{{end}}' | sort -u | xargs)
-    [[ -z $old ]] || fail "The workers of $old still use runlane_system. Replace them first, as docs/operations/upgrading.md describes."
-    require_credential_support "$(get_setting RUNLANE_TAG)"
+    local password url rotated_at
     url=$(<$secrets/runlane_database_system_url)
     [[ $url == *@postgres:5432/* ]] ||
         fail "$secrets/runlane_database_system_url names another server. Change the password there and in that file, and run deploy/install.sh."
@@ -45,5 +41,6 @@ rotate_credential() {
 
 [[ $# -eq 1 && $1 =~ ^(--system|[a-z][a-z0-9_]*)$ ]] || usage
 require_installation
+require_installed_version
 if [[ $1 == --system ]]; then rotate_system; else rotate_credential "$1"; fi
 say 'The earlier password no longer works. Earlier backups still contain it, so make a new one with deploy/backup.sh.'

@@ -158,7 +158,7 @@ async def create_credential(
             f"`runlane admin credential rotate {name}`."
         )
         raise Conflict(detail, code="credential.exists")
-    workspace_ids = await _resolve_choice(conn, choice)
+    workspace_ids = await resolve_choice(conn, choice)
     row = worker_credentials.c
     values = {"workspace_ids": workspace_ids, "verifier": _build_verifier(password)}
     again = {
@@ -209,18 +209,11 @@ async def revoke_credential(conn: Connection, name: str, audit: AuditContext) ->
 
 
 async def apply_credential(
-    conn: Connection,
-    name: str,
-    password: str,
-    choice: WorkspaceChoice,
-    audit: AuditContext,
-    *,
-    is_upgrade: bool = False,
+    conn: Connection, name: str, password: str, choice: WorkspaceChoice, audit: AuditContext
 ) -> Credential:
     """Create or change a credential so that it has this password and these workspaces. Idempotent.
 
-    Without a `choice`, a credential keeps its workspaces. `is_upgrade` says that its workers may have used
-    the system role so far. If any application's have, a new credential gets all workspaces, as they had.
+    Without a `choice`, a credential keeps its workspaces.
 
     Raises:
         Conflict: `credential.retired` if the password was rotated away or revoked.
@@ -231,15 +224,10 @@ async def apply_credential(
         detail = f"This password of the credential {name!r} was rotated or revoked. Use a new password."
         raise Conflict(detail, code="credential.retired")
     if not known or known.revoked_at:
-        has_unlimited = await query.exists(
-            conn, work_kinds, ~work_kinds.c.role.startswith(names.WORKER_ROLE_PREFIX)
-        )
-        if is_upgrade and has_unlimited and not (known or choice) and len(await list_workspaces(conn)) > 1:
-            choice = WorkspaceChoice(is_all=True)
         return await create_credential(conn, name, password, choice, audit)
     if not known.has_password(password):
         known = await rotate_credential(conn, name, password, audit)
-    if choice and (workspace_ids := await _resolve_choice(conn, choice)) != known.workspace_ids:
+    if choice and (workspace_ids := await resolve_choice(conn, choice)) != known.workspace_ids:
         changed = await _update(conn, known, workspace_ids=workspace_ids)
         await _audit(conn, audit, AuditAction.CREDENTIAL_UPDATE, known, changed)
         return changed
@@ -320,7 +308,13 @@ async def list_workspaces(conn: Connection) -> dict[UUID, str]:
     return {row["id"]: row["name"] for row in await query.fetch_records(conn, statement)}
 
 
-async def _resolve_choice(conn: Connection, choice: WorkspaceChoice) -> list[UUID] | None:
+async def resolve_choice(conn: Connection, choice: WorkspaceChoice) -> list[UUID] | None:
+    """Return the IDs of the chosen workspaces, or None for all. An empty choice means the only workspace.
+
+    Raises:
+        Invalid: `credential.workspaces` if the choice is contradictory, or empty although there are several.
+        NotFound: `workspace.not_found`.
+    """
     if choice.is_all and choice.named:
         raise Invalid("Pass either --workspace or --all-workspaces, not both.", code="credential.workspaces")
     if choice.is_all:

@@ -253,26 +253,47 @@ def test_backup_restores_in_a_new_clone_without_the_volumes(site: Installation, 
     _scan_intranet(site)
 
 
-def test_upgrade_migrates_and_rollback_keeps_the_data(site: Installation) -> None:
-    data, old = _read_data(site), _version(site)
+def test_changed_task_is_deployed_without_a_stop(site: Installation) -> None:
     (site.folder / "deploy/tasks/words.py").write_text(TASK.format(function="titleize"))
-    (site.folder / "migrations/versions/9999_next.py").write_text(
-        f'revision = "9999_next"\ndown_revision = "{head()}"\n\ndef upgrade(): pass\n'
-    )
+
+    output = site.run("sh", "-c", "deploy/upgrade.sh --no-backup 2>&1")
+
+    assert "needs no migration" in output
+    assert _run_task(site) == "Mouse"
+
+
+def test_upgrade_keeps_the_data_and_a_restore_rolls_it_back(site: Installation) -> None:
+    data, old = _read_data(site), _version(site)
+    migration = site.folder / "migrations/versions/9999_next.py"
+    migration.write_text(f'revision = "9999_next"\ndown_revision = "{head()}"\n\ndef upgrade(): pass\n')
 
     backup = site.run("deploy/upgrade.sh")
 
-    assert Path(backup, "SHA256SUMS").exists()
     assert _version(site) != old
     wait_until(lambda: "branch" in site.online_workers())  # Its older image has the same scanner code.
+    assert "9999_next" in site.cli("doctor", "--invariants")
+    assert _read_data(site) == data
     assert _run_task(site) == "Mouse"
 
-    site.run("deploy/rollback.sh")
+    migration.unlink()
+    site.run("deploy/restore.sh", backup, "--replace")
+    site.cli("admin", "restored", "--release")
 
     assert _version(site) == old
-    assert _run_task(site) == "mice"
     assert _read_data(site) == data
-    assert "9999_next" in site.cli("doctor", "--invariants")
+    assert _run_task(site) == "Mouse"
+
+
+def test_rotation_locks_the_old_system_password_out(site: Installation) -> None:
+    old_url = (site.folder / "deploy/secrets/runlane_database_system_url").read_text()
+    connect = ("docker", "compose", "exec", "-T", "postgres", "psql", old_url, "--command")
+
+    with site.engine.serve(site.folder / "session.log", *connect, "SELECT pg_sleep(3600)"):
+        site.run("deploy/rotate.sh", "--system")
+        wait_until(lambda: "terminating connection" in (site.folder / "session.log").read_text(), 30)
+
+    assert "password authentication failed" in site.fail(*connect, "SELECT")
+    assert _run_task(site) == "Mouse"
 
 
 def test_failed_start_names_the_service_and_the_reason(site: Installation) -> None:

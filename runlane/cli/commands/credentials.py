@@ -81,16 +81,7 @@ def revoke(name: Name, reason: Reason = None, as_json: JsonFlag = False) -> None
 
 @app.command("apply")
 def apply(
-    workspaces: WorkerWorkspaces = None,
-    all_workspaces: AllWorkspaces = False,
-    is_upgrade: Annotated[
-        bool,
-        typer.Option(
-            "--upgrade",
-            help="If the credential is new and replaces the system role of 0.3.0, default to all workspaces.",
-        ),
-    ] = False,
-    as_json: JsonFlag = False,
+    workspaces: WorkerWorkspaces = None, all_workspaces: AllWorkspaces = False, as_json: JsonFlag = False
 ) -> None:
     """Create or update the credential in RUNLANE_DATABASE_WORKER_URL. Scripts can repeat this.
 
@@ -106,12 +97,7 @@ def apply(
     choice = credentials.WorkspaceChoice(workspaces or (), all_workspaces)
     audit = AuditContext()
     asyncio.run(
-        change(
-            settings,
-            lambda conn: credentials.apply_credential(
-                conn, name, password, choice, audit, is_upgrade=is_upgrade
-            ),
-        )
+        change(settings, lambda conn: credentials.apply_credential(conn, name, password, choice, audit))
     )
     print_result({"name": name}, f"The credential {name} is ready.", as_json=as_json)
 

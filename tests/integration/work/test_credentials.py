@@ -12,6 +12,7 @@ import asyncpg
 import pytest
 
 from runlane.cli.local_credential import ensure_local_credential
+from runlane.core.errors import Invalid
 from runlane.db.connection import Pool, open_connection, register_codecs
 from runlane.local.doctor.servers import check_worker_roles
 from runlane.local.embedded.supervisor import Stack
@@ -218,19 +219,27 @@ async def test_helm_job_has_only_the_secrets_that_apply_needs(operator: Operator
     assert set(names) == {"database_url", "database_system_url"}
 
 
-async def test_upgrade_keeps_all_workspaces_and_doctor_names_the_old_role(
-    operator: Operator, pool: Pool
+async def test_first_local_credential_keeps_the_workspaces_of_a_worker_without_one(
+    operator: Operator, pool: Pool, tmp_path: Path
 ) -> None:
     await insert_workspace(pool, "staging")
-    url = operator.build_url("a" * 24)
-    assert "Say which workspaces" in (await operator.run("credential", "apply", "--upgrade", url=url)).err
+    with pytest.raises(Invalid, match="Say which workspaces"):
+        await ensure_local_credential(operator.settings, tmp_path, WorkspaceChoice())
     async with pool.acquire() as conn:
         await register_kinds(conn, [BILL], "web1.7-old")
 
-    assert "Say which workspaces" in (await operator.run("credential", "apply", url=url)).err
-    await operator.run("credential", "apply", "--upgrade", url=url)
+    url = await ensure_local_credential(operator.settings, tmp_path, WorkspaceChoice())
 
     assert await list_visible(url) == ["staging", "test"]
+    await ensure_local_credential(operator.settings, tmp_path, WorkspaceChoice(["test"]))
+    await ensure_local_credential(operator.settings, tmp_path, WorkspaceChoice())
+    assert await list_visible(url) == ["test"]
+
+
+async def test_doctor_names_a_worker_without_a_credential(operator: Operator, pool: Pool) -> None:
+    url = await operator.get_url("create", "--all-workspaces")
+    async with pool.acquire() as conn:
+        await register_kinds(conn, [BILL], "web1.7-old")
     async with open_connection(url) as conn:
         await register_codecs(conn)
         await register_kinds(conn, [BILL], "web1.8-new")
