@@ -84,6 +84,14 @@ podAnnotations: {}
 annotations: {}
 serviceAnnotations: {}
 
+upgrade:
+  # An upgrade to another version of Runlane stops all pods and migrates the database. Until you say how you back up
+  # the stopped installation, it only lists the applications that you must rebuild, and is refused.
+  #   stop            Stop the pods and end there, so that you can make a backup.
+  #   done            You have made that backup. Refused while pods are running.
+  #   point-in-time   You can recover PostgreSQL to any point in time. The upgrade logs the time, and goes on.
+  backup: ""
+
 # Each of the following also accepts image (a full reference), env, envFrom, volumes and volumeMounts.
 migrate:
   args: [admin, init, --no-keys]
@@ -142,5 +150,4 @@ processes:
 #   credential      A name under which several entries share one database role. Defaults to the entry's name.
 #   secretName      Your own Secret with runlane_database_worker_url, instead of a generated one.
 #   egress          Egress rules for this entry alone.
-#   systemRole      Whether it gets the secrets of processes.queue instead of a credential, as images of 0.3.0 need.
 applications: {}

@@ -27,8 +27,8 @@ COMMANDS = (
     f"kube-apiserver --advertise-address={NODE} --etcd-servers=http://127.0.0.1:2379 --cert-dir=. "
     "--token-auth-file=tokens.csv --service-cluster-ip-range=10.96.0.0/16 --service-account-issuer=test "
     "--service-account-key-file=accounts.key --service-account-signing-key-file=accounts.key "
-    "--kubelet-preferred-address-types=InternalIP",
-    f"kube-controller-manager {SINGLETON}",
+    "--kubelet-preferred-address-types=InternalIP --authorization-mode=RBAC",
+    f"kube-controller-manager {SINGLETON} --root-ca-file=apiserver.crt",
     f"kube-scheduler {SINGLETON}",
     f"kube-proxy {CLIENT} --hostname-override=node --oom-score-adj=0 --conntrack-max-per-core=0 "
     "--conntrack-tcp-timeout-close-wait=0 --conntrack-tcp-timeout-established=0",

@@ -38,6 +38,7 @@ HERE = Path(__file__).parent
 VERSION = version("runlane")
 SITES = "10.77.0.0/24"
 SCAN_PODS = "--selector=app.kubernetes.io/component=scan"
+HELM_UPGRADE = ("helm", "upgrade", "runlane", "deploy/helm", "--wait", "--timeout=5m")
 VALUES = f"""
 host: {HOST}
 image: {{pullPolicy: Never}}
@@ -58,12 +59,24 @@ processes:
   gateway: {{serviceAnnotations: {{traefik.ingress.kubernetes.io/service.serversscheme: h2c}}}}
   scan: {{env: {{RUNLANE_TEMPLATE_UPDATE_HOURS: 0}}, nodeSelector: {{kubernetes.io/hostname: node}}}}
 """
-APPLICATION = f"""
-FROM runlane:{VERSION}
-USER root
-RUN mkdir /app && printf 'from runlane_sdk import task\\n@task\\ndef greet() -> None: ...' >/app/shop.py
+APPLICATION = """
+FROM runlane:{tag}
+COPY shop.py /app/
 CMD ["worker", "queue", "--app", "shop", "--app-dir", "/app"]
 """
+TASKS = """
+import os, time
+from runlane_sdk import task
+
+@task
+def greet() -> None: ...
+
+@task(max_attempts=1)
+def export() -> None:
+    while not os.path.exists("/tmp/finish"):
+        time.sleep(0.2)
+"""
+NEXT = "--set=image.tag=next,applications.shop.image=shop:next"
 GATEWAY = """
 apiVersion: gateway.networking.k8s.io/v1
 kind: GatewayClass
@@ -174,13 +187,65 @@ def test_application_gets_a_credential_that_can_be_rotated(cluster: Cluster) -> 
     assert _exec(cluster, "app-shop", "ls", "/etc/runlane/secrets") == "runlane_database_worker_url"
 
 
-def test_upgrade_migrates_and_keeps_the_findings(cluster: Cluster) -> None:
-    findings = _call(cluster, "finding", "list")
+def test_changed_application_stops_no_other_pod(cluster: Cluster) -> None:
+    before = {name for name in _list_pods(cluster) if "app-shop" not in name}
 
-    _upgrade(cluster, "--set=image.tag=next")
+    _upgrade(cluster, "--set=applications.shop.env.COUPON=SPRING")
 
     wait_until(lambda: "Terminating" not in cluster.kubectl("get", "pods"))
+    assert before < _list_pods(cluster)
+    assert "runlane-upgrade" not in cluster.kubectl("get", "serviceaccounts,roles,rolebindings")
+
+
+def test_unprepared_upgrade_is_refused_before_anything_stops(cluster: Cluster) -> None:
+    before = _list_pods(cluster)
+
+    log = _fail_upgrade(cluster, "--set=image.tag=next")
+
+    assert "shop:v1 contains the installed version's worker" in log
+    assert "Set upgrade.backup" in log
+    assert _list_pods(cluster) == before
+
+
+def test_old_version_runs_again_if_the_migration_is_refused(cluster: Cluster) -> None:
+    """A worker that is not part of the release keeps running a task."""
+    spec = json.loads(
+        cluster.kubectl("get", "deployment/runlane-app-shop", "-ojsonpath={.spec.template.spec}")
+    )
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "stray"}, "spec": spec}
+    cluster.kubectl("create", "--filename=-", stdin=json.dumps(pod))
+    _upgrade(cluster, "--set=applications.shop.replicas=0")
+    wait_until(lambda: "app-shop" not in cluster.kubectl("get", "pods"))
+    item = _start_export(cluster)
+
+    log = _fail_upgrade(cluster, f"{NEXT},upgrade.backup=point-in-time")
+
+    assert "The installed version is starting again" in log
+    cluster.kubectl("rollout", "status", "deployments", "--timeout=3m")
+    cluster.kubectl("exec", "stray", "--", "touch", "/tmp/finish")
+    assert _call(cluster, "work", "wait", item)["status"] == "done"
+    cluster.kubectl("delete", "pod", "stray")
+    _upgrade(cluster, "--set=applications.shop.replicas=1")
+
+
+def test_upgrade_drains_waits_for_the_backup_and_keeps_the_findings(cluster: Cluster) -> None:
+    findings = _call(cluster, "finding", "list")
+    item = _start_export(cluster)
+    [shop] = (name for name in _list_pods(cluster) if "app-shop" in name)
+
+    with ThreadPoolExecutor() as pool:
+        stopping = pool.submit(_fail_upgrade, cluster, f"{NEXT},upgrade.backup=stop")
+        wait_until(lambda: stopping.done() or "Terminating" in cluster.kubectl("get", "pod", shop))
+        assert "Running" in cluster.kubectl("get", "pods", "-lapp.kubernetes.io/component=api")
+        cluster.kubectl("exec", shop, "--", "touch", "/tmp/finish")
+        assert "Make your backup now" in stopping.result()
+    assert not _list_pods(cluster)
+    _upgrade(cluster, f"{NEXT},upgrade.backup=done")
+
     assert "at 9999_next" in _exec(cluster, "api", "runlane", "doctor", "--invariants")
+    assert _call(cluster, "work", "wait", item)["status"] == "done"
+    [greeting] = _call(cluster, "work", "enqueue", "shop.greet")["items"]
+    assert _call(cluster, "work", "wait", greeting["id"])["status"] == "done"
     assert _call(cluster, "finding", "list") == findings
     assert _call(cluster, "scan", "10.77.0.20", "--ports=80")["findings"]
 
@@ -243,8 +308,13 @@ def _build_images(source: Installation) -> list[str]:
         )
     pause = f'FROM {names[0]}\nUSER 65535\nWORKDIR /\nENTRYPOINT ["sh", "-c", "sleep infinity & wait"]'
     source.engine.run("docker", "build", f"--tag={PAUSE_IMAGE}", "-", stdin=pause)
-    source.engine.run("docker", "build", "--tag=shop:v1", "-", stdin=APPLICATION)
-    return [*names, PAUSE_IMAGE, "shop:v1"]
+    context = source.folder.with_name("shop")
+    context.mkdir()
+    (context / "shop.py").write_text(TASKS)
+    for image, tag in (("shop:v1", VERSION), ("shop:next", "next")):
+        (context / "Dockerfile").write_text(APPLICATION.format(tag=tag))
+        source.run("docker", "build", f"--tag={image}", context)
+    return [*names, PAUSE_IMAGE, "shop:v1", "shop:next"]
 
 
 def _create_secrets(cluster: Cluster, secrets: Path) -> None:
@@ -265,8 +335,27 @@ def _start_traefik(cluster: Cluster, provider: str, port: int) -> None:
 
 def _upgrade(cluster: Cluster, option: str) -> str:
     values = "--values=-" if option == "--install" else "--reuse-values"
-    command = ("helm", "upgrade", "runlane", "deploy/helm", "--wait", "--timeout=3m")
-    return cluster.engine.run(*command, values, option, cwd=ROOT, stdin=VALUES)
+    return cluster.engine.run(*HELM_UPGRADE, values, option, cwd=ROOT, stdin=VALUES)
+
+
+def _fail_upgrade(cluster: Cluster, option: str) -> str:
+    """Return what Helm prints for an upgrade that must fail."""
+    result = cluster.engine.attempt(*HELM_UPGRADE, "--reuse-values", option, cwd=ROOT)
+    assert result.returncode, result.stdout
+    return result.stdout + result.stderr
+
+
+def _list_pods(cluster: Cluster) -> set[str]:
+    """Return the names of the Deployments' pods."""
+    return set(
+        cluster.kubectl("get", "pods", "-lpod-template-hash", "-ojsonpath={.items[*].metadata.name}").split()
+    )
+
+
+def _start_export(cluster: Cluster) -> str:
+    [item] = _call(cluster, "work", "enqueue", "shop.export")["items"]
+    wait_until(lambda: _call(cluster, "work", "show", item["id"])["attempt_history"])
+    return str(item["id"])
 
 
 def _exec(cluster: Cluster, process: str, *argv: str) -> str:

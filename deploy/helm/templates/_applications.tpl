@@ -1,17 +1,10 @@
 {{/*
 The process of an entry under `applications`. Takes a dict of root (the chart's context), name and application.
-It has a `credential` and the `secretName` that holds its URL, unless it uses the system role.
+It has a `credential` and the `secretName` that holds its URL.
 */}}
 {{- define "runlane.application" -}}
 {{- $process := dict "replicas" 1 "args" list -}}
 {{- range $key, $value := .application }}{{ $_ := set $process $key $value }}{{ end -}}
-{{- if not (hasKey $process "systemRole") }}{{ $_ := set $process "systemRole" (eq (include "runlane.keepsSystemRole" .) "true") }}{{ end -}}
-{{- if $process.systemRole -}}
-{{- if or $process.workspaces $process.allWorkspaces $process.credential $process.secretName -}}
-{{- fail (printf "applications.%s uses the system role, which cannot be limited. Set its systemRole to false." .name) -}}
-{{- end -}}
-{{- $_ := set $process "secrets" ($process.secrets | default .root.Values.processes.queue.secrets) -}}
-{{- else -}}
 {{- if $process.secrets }}{{ fail (printf "Remove applications.%s.secrets. Pass your own secrets with envFrom or volumes." .name) }}{{ end -}}
 {{- if and $process.workspaces $process.allWorkspaces }}{{ fail (printf "Set either workspaces or allWorkspaces in applications.%s." .name) }}{{ end -}}
 {{- $_ := set $process "credential" ($process.credential | default .name) -}}
@@ -21,16 +14,7 @@ It has a `credential` and the `secretName` that holds its URL, unless it uses th
 {{- if eq $process.secretName .root.Values.secretName -}}
 {{- fail (printf "applications.%s.secretName must be a Secret of its own, because Runlane's has the system role's direct URL." .name) -}}
 {{- end -}}
-{{- end -}}
 {{ toJson $process }}
-{{- end }}
-
-{{/* Prints true if the application already runs this image with the system role, as it does after the chart of 0.3.0. */}}
-{{- define "runlane.keepsSystemRole" -}}
-{{- with lookup "apps/v1" "Deployment" .root.Release.Namespace (printf "%s-app-%s" .root.Release.Name .name) -}}
-{{- $pod := .spec.template.spec -}}
-{{- and (eq (first $pod.containers).image $.application.image) (contains "runlane_database_system_url" (toJson $pod.volumes)) -}}
-{{- end -}}
 {{- end }}
 
 {{/*

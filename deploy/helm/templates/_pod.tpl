@@ -88,8 +88,10 @@ spec:
   {{- end }}
   # Kubernetes would otherwise set RUNLANE_API_PORT to the URL of the service runlane-api.
   enableServiceLinks: false
-  automountServiceAccountToken: false
-  {{- if and $values.s3ServiceAccount (has "s3_access_key" .process.secrets) }}
+  automountServiceAccountToken: {{ not (empty .process.kubernetesAccount) }}
+  {{- if .process.kubernetesAccount }}
+  serviceAccountName: {{ .process.kubernetesAccount }}
+  {{- else if and $values.s3ServiceAccount (has "s3_access_key" .process.secrets) }}
   serviceAccountName: {{ $values.s3ServiceAccount }}
   {{- end }}
   # The pause container then reaps orphaned tool and handler processes.
@@ -102,6 +104,9 @@ spec:
       imagePullPolicy: {{ $values.image.pullPolicy }}
       {{- with concat (ternary ($values.envFrom | default list) list $isTrusted) (.process.envFrom | default list) }}
       envFrom: {{ toJson . }}
+      {{- end }}
+      {{- with .process.command }}
+      command: {{ toJson . }}
       {{- end }}
       args: {{ toJson .process.args }}
       env:

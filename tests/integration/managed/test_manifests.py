@@ -20,7 +20,9 @@ import pytest_asyncio
 import yaml
 from pydantic import SecretStr
 
+from runlane.cli import kubernetes_upgrade
 from runlane.cli.commands.processes import REQUIRED_SETTINGS
+from runlane.cli.kubernetes_upgrade import Process
 from runlane.cli.startup import check_values
 from runlane.local.embedded import conda
 from runlane.settings import Settings, variable
@@ -35,6 +37,7 @@ LINTERS = conda.PackageSet(("actionlint", "shellcheck"), "10 MB download")
 ENV = {"RUNLANE_TEMPORAL_ADDRESS": "temporal:7233", "RUNLANE_S3_ENDPOINT": "https://s3.test"}
 MINIMAL: dict[str, object] = {"image": {"registry": "r.test/a/"}, "host": "runlane.test", "env": ENV}
 SHOP: dict[str, object] = {"applications": {"shop": {"image": "shop:1"}}}
+ACCESS_KINDS = ("ServiceAccount", "Role", "RoleBinding")
 FULL = MINIMAL | {
     "env": {**ENV, "RUNLANE_LLM_DAILY_TOKENS": 5_000_000, "RUNLANE_TEMPLATE_UPDATE_HOURS": 0},
     "envFrom": [{"secretRef": {"name": "server"}}],
@@ -73,7 +76,7 @@ def render(helm: Path, values: dict[str, object], *options: str) -> str:
 
 @pytest.fixture
 def pods(helm: Path) -> dict[str, Any]:
-    specs = [each["spec"] for each in yaml.safe_load_all(render(helm, FULL))]
+    specs = [each.get("spec", {}) for each in yaml.safe_load_all(render(helm, FULL))]
     found = [spec["template"]["spec"] for spec in specs if "template" in spec]
     return {pod["containers"][0]["name"]: pod for pod in found}
 
@@ -92,7 +95,7 @@ def test_chart_matches_the_schemas(helm: Path, values: dict[str, object]) -> Non
         validate(resource, "1.35", strict=True)
 
     kinds = {"Deployment", "Service", "NetworkPolicy", "Job", *(["Ingress"] if "ingress" in values else [])}
-    assert {resource["kind"] for resource in resources} == kinds
+    assert {resource["kind"] for resource in resources} == kinds | set(ACCESS_KINDS)
     resources[0]["spec"]["misspelt"] = True
     with pytest.raises(ValidationError):
         validate(resources[0], "1.35", strict=True)
@@ -109,7 +112,9 @@ def serve_cluster(*objects: dict[str, Any]) -> Iterator[list[str]]:
     """Serve as much of Kubernetes' API as the chart's `lookup` needs, and yield Helm's options for it."""
     groups = {"v1": "/api/v1", "apps/v1": "/apis/apps/v1", "batch/v1": "/apis/batch/v1"}
     groups["networking.k8s.io/v1"] = "/apis/networking.k8s.io/v1"
-    kinds = {"v1": ["Secret", "Service"], "apps/v1": ["Deployment"], "batch/v1": ["Job"]}
+    groups["rbac.authorization.k8s.io/v1"] = "/apis/rbac.authorization.k8s.io/v1"
+    kinds = {"v1": ["Secret", "Service", "ServiceAccount"], "apps/v1": ["Deployment"], "batch/v1": ["Job"]}
+    kinds["rbac.authorization.k8s.io/v1"] = ["Role", "RoleBinding"]
     pages: dict[str, object] = {
         "/version": {"major": "1", "minor": "35", "gitVersion": "v1.35.0"},
         "/api": {"versions": ["v1"]},
@@ -186,6 +191,7 @@ def test_application_gets_its_own_deployment_and_changes_no_other(helm: Path) ->
     before = render_in_cluster(helm, {})
     after = render_in_cluster(helm, SHOP)
 
+    del before["Job/runlane-upgrade"], after["Job/runlane-upgrade"]  # It is told about every process.
     assert {name: after[name] for name in before} == before
     assert after.keys() - before.keys() == {
         *("Deployment/runlane-app-shop", "NetworkPolicy/runlane-app-shop"),
@@ -276,24 +282,54 @@ def test_no_url_is_derived_from_one_with_a_password_among_its_parameters(helm: P
         render_in_cluster(helm, SHOP, secret)
 
 
-def test_running_application_keeps_the_system_role_until_its_image_changes(helm: Path) -> None:
-    name = "Deployment/runlane-app-shop"
-    old = render_in_cluster(helm, {"applications": {"shop": {"image": "shop:1", "systemRole": True}}})
+def test_upgrade_hook_comes_first_and_is_told_the_new_values(helm: Path) -> None:
+    applications = {
+        "shop": {"image": "shop:2", "workspaces": ["eu"]},
+        "old": {"image": "shop:1", "replicas": 0, "allWorkspaces": True},
+    }
 
-    same = render_in_cluster(helm, SHOP, old[name])
-    rebuilt = render_in_cluster(helm, {"applications": {"shop": {"image": "shop:2"}}}, old[name])
+    resources = render_in_cluster(helm, {"applications": applications, "upgrade": {"backup": "stop"}})
 
-    assert same == old
-    assert {"database_system_url", "secret_keys"} <= list_secrets(get_pod(old[name]))
-    assert old["NetworkPolicy/runlane-app-shop"]["spec"]["policyTypes"] == ["Ingress"]
-    assert list_secrets(get_pod(rebuilt[name])) == {"database_worker_url", "database_direct_url"}
+    (container,) = get_pod(resources["Job/runlane-upgrade"])["containers"]
+    plan = kubernetes_upgrade.Plan.model_validate_json(*container["args"])
+    assert container["command"][-1] == kubernetes_upgrade.__name__
+    assert (plan.release, plan.backup, plan.processes["api"].replicas) == ("runlane", "stop", 1)
+    assert plan.processes["app-shop"] == Process(image="shop:2", replicas=1, workspaces=("eu",))
+    assert plan.processes["app-old"] == Process(image="shop:1", replicas=0, all_workspaces=True)
+    assert {"name": "RUNLANE_S3_ENDPOINT", "value": ""} in container["env"]
+    order = (
+        "RoleBinding/runlane-upgrade",
+        "Job/runlane-upgrade",
+        "Job/runlane-migrate",
+        "Job/runlane-credential-shop",
+    )
+    weights = [
+        int(resources[name]["metadata"]["annotations"].get("helm.sh/hook-weight", 0)) for name in order
+    ]
+    assert weights == sorted(set(weights))
+
+
+def test_only_the_upgrade_hook_reaches_kubernetes_and_only_to_scale(helm: Path, pods: dict[str, Any]) -> None:
+    resources = render_in_cluster(helm, {})
+
+    rules = resources["Role/runlane-upgrade"]["rules"]
+
+    assert [name for name, pod in pods.items() if pod["automountServiceAccountToken"]] == ["upgrade"]
+    assert pods["upgrade"]["serviceAccountName"] == "runlane-upgrade"
+    assert {(*rule["verbs"], *rule["resources"]) for rule in rules} == {
+        ("list", "pods"),
+        ("list", "deployments"),
+        ("patch", "deployments/scale"),
+    }
+    for kind in ACCESS_KINDS:
+        policy = resources[f"{kind}/runlane-upgrade"]["metadata"]["annotations"]["helm.sh/hook-delete-policy"]
+        assert {"hook-succeeded", "hook-failed"} < set(policy.split(","))
 
 
 @pytest.mark.parametrize(
     ("application", "message"),
     [
         ({"workspaces": ["a"], "allWorkspaces": True}, "either workspaces or allWorkspaces"),
-        ({"workspaces": ["a"], "systemRole": True}, "cannot be limited"),
         ({"workspaces": ["a"], "credential": "other"}, "need the same workspaces"),
         ({"secrets": ["secret_keys"]}, "Remove applications.shop.secrets"),
         ({"secretName": "runlane"}, "a Secret of its own"),
@@ -350,7 +386,10 @@ def test_every_secret_is_mounted_but_scan_workers_get_only_their_own(pods: dict[
     assert secrets.difference(*map(list_secrets, pods.values())) == {"worker_invitation"}
     assert list_secrets(pods["scan"]) == {"worker_enrollment_key"}
     assert "serviceAccountName" not in pods["scan"]
-    assert [name for name, pod in pods.items() if "database_url" in list_secrets(pod)] == ["migrate"]
+    assert [name for name, pod in pods.items() if "database_url" in list_secrets(pod)] == [
+        "migrate",
+        "upgrade",
+    ]
 
 
 def test_scan_pods_have_their_own_image_nodes_and_environment(pods: dict[str, Any]) -> None:
@@ -366,6 +405,7 @@ def test_scan_pods_have_their_own_image_nodes_and_environment(pods: dict[str, An
     ("values", "named"),
     [
         ({"host": "https://r.test"}, "https://r.test"),
+        ({"upgrade": {"backup": "yes"}}, "point-in-time"),
         ({"feeds": {"enable": True}}, "'enable'"),
         ({"networkPolicy": {"scan": {"network": []}}}, "'network'"),
         ({"processes": {"scanner": {"replicas": 1}}}, "'scanner'"),
