@@ -288,8 +288,8 @@ label_secrets() { ! selinuxenabled 2>/dev/null || chcon -R -t container_file_t $
 
 # Runs deploy/postgres-init.sh with the SQL on standard input. The container may have another version's files mounted.
 run_init_sql() {
-    docker compose exec -T --env RUNLANE_POSTGRES_INIT_SQL=- postgres sh -c "$(<deploy/postgres-init.sh)" >&2 ||
-        fail 'Cannot set up the roles in PostgreSQL. The reason is above.'
+    docker compose exec -T --env RUNLANE_POSTGRES_INIT_SQL=- --env PGOPTIONS=--client-min-messages=warning postgres \
+        sh -c "$(<deploy/postgres-init.sh)" >&2 || fail 'Cannot set up the roles in PostgreSQL. The reason is above.'
 }
 
 # Creates the roles that a migration needs, and sets their passwords.

@@ -12,7 +12,7 @@
 # Usage: list_processes [COMMAND]. Lists the containers of Runlane's own images whose command begins with this pattern.
 list_processes() {
     docker ps --all --quiet --filter "label=com.docker.compose.project=$project" --filter label=com.docker.compose.oneoff=False |
-        inspect '{{.Id}} {{.Config.Image}} {{join .Config.Cmd " "}}' | sed -nE "s/^(\w+) runlane(-\w+)?:\S+ ${1:-}.*/\1/p"
+        inspect '{{.Id}} {{.Config.Image}} {{range .Config.Cmd}}{{.}} {{end}}' | sed -nE "s/^(\w+) runlane(-\w+)?:\S+ ${1:-}.*/\1/p"
 }
 
 # Usage: check [OPTION OF `runlane admin migrate --check`]...
