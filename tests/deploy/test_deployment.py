@@ -271,7 +271,8 @@ def test_upgrade_keeps_the_data_and_a_restore_rolls_it_back(site: Installation) 
 
     assert _version(site) != old
     wait_until(lambda: "branch" in site.online_workers())  # Its older image has the same scanner code.
-    assert "9999_next" in site.cli("doctor", "--invariants")
+    assert site.run_sql("SELECT version_num FROM schema_revision") == "9999_next"
+    site.cli("doctor", "--invariants")
     assert _read_data(site) == data
     assert _run_task(site) == "Mouse"
 

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 import yaml
 
-from runlane.maintenance.migrate import head
+from runlane.maintenance.migrate import head, revisions
 from tests.deploy.engine import open_engine, wait_until
 from tests.deploy.images import provide_images
 from tests.deploy.installation import HOST, URL, Installation
@@ -242,7 +242,11 @@ def test_upgrade_drains_waits_for_the_backup_and_keeps_the_findings(cluster: Clu
     assert not _list_pods(cluster)
     _upgrade(cluster, f"{NEXT},upgrade.backup=done")
 
-    assert "at 9999_next" in _exec(cluster, "api", "runlane", "doctor", "--invariants")
+    doctor = _exec(cluster, "api", "sh", "-c", "runlane doctor --invariants; true")
+    assert f"schema of {VERSION}/{len(revisions()) + 1}" in doctor
+    assert "✓ invariants" in doctor
+    # After some minutes, the scan pod that an earlier test killed is reported as silent.
+    assert not re.findall(r"^✗ (?!scan workers .* fell silent).*", doctor, re.MULTILINE)
     assert _call(cluster, "work", "wait", item)["status"] == "done"
     [greeting] = _call(cluster, "work", "enqueue", "shop.greet")["items"]
     assert _call(cluster, "work", "wait", greeting["id"])["status"] == "done"
