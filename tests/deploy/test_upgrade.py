@@ -190,12 +190,12 @@ def test_old_version_runs_again_if_the_backup_fails(site: Installation) -> None:
 
     (site.folder / "backups").unlink()
     assert "the database is unchanged" in error
+    wait_until_healthy(site)
     assert list_starts(site).keys() == before.keys()
 
 
 def test_old_version_runs_again_if_the_migration_is_refused(site: Installation) -> None:
     """A worker that the scripts do not know keeps running a task."""
-    wait_until_healthy(site)
     before, shop = list_starts(site), find_shop(site)
     url = next(site.folder.glob("deploy/secrets/applications/*")).read_text()
     site.run("docker", "stop", shop)
