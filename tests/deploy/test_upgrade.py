@@ -278,6 +278,7 @@ def test_rollback_restores_the_backup_with_the_old_files(site: Installation) -> 
     get_old_files(site.folder)
 
     site.run("deploy/restore.sh", backup, "--replace")
+    site.keys.clear()  # They are newer than the backup.
     site.run(*START_SHOP)
     site.cli("admin", "restored", "--release")
 
@@ -293,6 +294,7 @@ def test_old_backup_is_upgraded_where_its_images_are_missing(site: Installation)
     get_new_files(site)
 
     site.run("deploy/restore.sh", backup, "--replace")
+    site.keys.clear()  # They are newer than the backup.
     site.run("deploy/app.sh", "start", "shop:rebuilt", "--all-workspaces")
     site.cli("admin", "restored", "--release")
 
