@@ -201,12 +201,11 @@ async def _guard_tables(conn: Connection) -> None:
 
 def _apply_migrations(url: str) -> None:
     from alembic import command
-    from sqlalchemy.exc import SQLAlchemyError
 
     try:
         with _ALEMBIC_LOCK:
             command.upgrade(_config(url), "head")
-    except SQLAlchemyError as error:  # Callers get the same errors with and without SQLAlchemy.
+    except Exception as error:  # SQLAlchemy wraps the driver's errors in several unrelated classes.
         cause: BaseException | None = error
         while cause and not isinstance(cause, DRIVER_ERRORS):
             cause = cause.__context__
