@@ -189,14 +189,14 @@ async def test_lane_that_waits_for_events_keeps_no_transaction_open(
     pool: Pool, redis: Redis, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(base, "IDLE_WAIT", timedelta(seconds=20))
-    query = "SELECT state, backend_xid, backend_xmin FROM pg_stat_activity WHERE application_name = $1"
+    query = "SELECT state, backend_xid, backend_xmin FROM pg_stat_activity WHERE application_name ^@ $1"
 
     async def waits() -> bool:
         return any("b" in client["flags"] for client in await redis.client_list())  # Blocked in a read.
 
     async with running(lane(settings)) as waiting:
         await until(waits)
-        rows = await pool.fetch(query, "runlane-audit")
+        rows = await pool.fetch(query, "runlane-audit ")
         await waiting.kill()
 
     assert [tuple(row) for row in rows] == [("idle", None, None)]

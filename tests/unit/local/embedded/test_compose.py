@@ -180,7 +180,7 @@ def test_every_process_gets_its_required_settings(compose: Compose) -> None:
 
 def test_scan_worker_gets_every_setting_that_it_reads(compose: Compose) -> None:
     # These functions turn `Settings` into the scan worker's own configuration.
-    readers = ("_load", "_run_scan", "_container_settings", "_open_engine")
+    readers = ("load_settings", "_run_scan", "_container_settings", "_open_engine")
     source = "".join(inspect.getsource(getattr(processes, name)) for name in readers)
     read = set(re.findall(r"\bsettings\.(\w+)", source))
     for name in read - Settings.model_fields.keys():
