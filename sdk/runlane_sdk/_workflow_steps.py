@@ -335,7 +335,7 @@ class StepBuilder:
 
 def _offer_child(step: Any, undo: Task[..., Any]) -> dict[str, tuple[str, Any]]:
     """Offer the undo of a `ChildRef` the job's result, and the child's input by its annotation."""
-    offered = {RESULT_PARAMETER: (RESULT, step.result.result_type if step.result else None)}
+    offered = {RESULT_PARAMETER: (RESULT, None if step.result is None else step.result.result_type)}
     source = ELEMENT if "for_each" in step.document else step.document["config"].get("input")
     for name, annotation in undo.parameters.items():
         if source and annotation is step.child.input_type:

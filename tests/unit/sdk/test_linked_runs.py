@@ -240,3 +240,23 @@ def test_chain_needs_a_key_for_each_value() -> None:
         flow.start(Price()).send(go, True)
 
     assert raised.value.code == "step.key"
+
+
+def test_undo_of_a_child_with_a_result_gets_that_result(queue: InlineQueue) -> None:
+    refunds = []
+    kid = Workflow("kid", Price)
+    flow = Workflow("flow", Price)
+    paid = flow.child("paid", kid, result=kid.step(double))
+
+    @flow.undo(paid)
+    def refund(result: Decimal | None) -> None:
+        refunds.append(result)
+
+    @flow.step(needs=[paid])
+    def ship() -> None:
+        raise PermanentError("Out of stock.")
+
+    with pytest.raises(RunFailed):
+        flow.start(Price()).result(ship)
+
+    assert refunds == [2]
