@@ -34,7 +34,8 @@ with workflow.unsafe.imports_passed_through():
 # Not passed through, so that the sandbox also checks this module for determinism.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
     from workflows import policies
-    from workflows.progress import Progress, to_summary
+    from workflows.display import to_summary
+    from workflows.progress import Progress
 
 MIN_WINDOW: Final = 16
 """The fewest concurrent batches that a step is allowed, however few slots its workers have."""
@@ -189,6 +190,7 @@ class Dispatcher:
     def _start(self, batch: BatchView) -> None:
         self._started += 1
         self._last_change_at = workflow.time()
+        noun = "job" if batch.size == 1 else "jobs"
         handle = workflow.start_activity(
             names.RUN_BATCH_ACTIVITY,
             BatchInput(batch.dispatch_id, self._run.run_id, batch.step_id, batch.tool_id, batch.size),
@@ -202,7 +204,7 @@ class Dispatcher:
             priority=Priority(
                 priority_key=batch.priority + 1, fairness_key=batch.fairness_key or self._run.run_id
             ),
-            summary=f"{batch.step_id}: {batch.size} {batch.tool_id} {'job' if batch.size == 1 else 'jobs'}",
+            summary=to_summary(f"{batch.step_id}: {batch.size} {batch.tool_id} {noun}"),
         )
         self._running[batch.dispatch_id] = RunningBatch(batch, handle)
         handle.add_done_callback(lambda _: self._on_batch_done(batch.dispatch_id))

@@ -1,8 +1,6 @@
 """The texts with which a run's workflows describe their progress in Temporal's UI."""
 
 from collections.abc import Collection, Iterable
-from textwrap import shorten
-from typing import Final
 
 from temporalio import workflow
 
@@ -11,13 +9,6 @@ with workflow.unsafe.imports_passed_through():
     from runlane.registry.lifecycle.blocked_reasons import BlockedReason, join_reasons
     from runlane.registry.lifecycle.states import StepStatus
     from runlane_sdk._engine.step_graph import Step
-
-MAX_SUMMARY_CHARS: Final = 200
-
-
-def to_summary(text: str) -> str:
-    """Shorten a text to a label for the timeline."""
-    return shorten(text, MAX_SUMMARY_CHARS, placeholder=" ...")
 
 
 def describe_skipped(step_ids: Iterable[str]) -> str:

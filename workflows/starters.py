@@ -21,6 +21,7 @@ from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db.commands import RunLabel
 from workflows.delivery import DeliverInput, DeliverWorkflow
+from workflows.display import to_keyword, to_keywords, to_summary
 from workflows.run import LIMITS_MEMO, RUN_KIND, RunInput, RunWorkflow
 from workflows.timeline import RUN_STATUS
 
@@ -54,7 +55,7 @@ async def start_run_workflow(
     linked = {PARENT_RUN: run.label.parent_id, CHAIN: run.label.chain_id}
     await client.start_workflow(
         RunWorkflow.run,
-        RunInput(str(run.run_id), str(run.workspace_id), run.label.summary),
+        RunInput(str(run.run_id), str(run.workspace_id), to_summary(run.label.summary)),
         id=names.run_workflow_id(run.run_id),
         task_queue=names.CORE_QUEUE,
         id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE,
@@ -63,15 +64,15 @@ async def start_run_workflow(
             [
                 SearchAttributePair(WORKSPACE, str(run.workspace_id)),
                 SearchAttributePair(RUN_KIND, run.kind),
-                SearchAttributePair(DEFINITION, run.label.definition),
-                SearchAttributePair(TARGETS, run.label.targets),
+                SearchAttributePair(DEFINITION, to_keyword(run.label.definition)),
+                SearchAttributePair(TARGETS, to_keywords(run.label.targets)),
                 SearchAttributePair(RUN_STATUS, "accepted"),
                 *(SearchAttributePair(key, str(run_id)) for key, run_id in linked.items() if run_id),
             ]
         ),
         request_eager_start=True,
         memo={LIMITS_MEMO: limits},
-        static_summary=" · ".join(filter(None, (summary, link))),
+        static_summary=to_summary(summary, f" · {link}" if summary and link else link),
     )
 
 

@@ -20,6 +20,7 @@ from temporalio.api.enums.v1 import (
     WorkflowExecutionStatus,
     WorkflowTaskFailedCause,
 )
+from temporalio.api.history.v1 import HistoryEvent
 from temporalio.api.workflowservice.v1 import (
     DescribeWorkflowExecutionRequest,
     DescribeWorkflowExecutionResponse,
@@ -30,6 +31,7 @@ from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
 from runlane.core import names
+from runlane.core.redaction.scrub import scrub_excerpt
 from runlane.db import parking
 from runlane.db.connection import Connection
 from runlane.registry.lifecycle.states import RUNS, RunStatus
@@ -43,6 +45,8 @@ EXPLAIN_TIMEOUT_S: Final = 3.0
 MAX_CONCURRENT_CHECKS: Final = 8
 LIST_PAGE_SIZE: Final = 1_000
 _RECENT_EVENTS: Final = 100
+_TEMPORAL_IDENTITY: Final = "history-service"
+_MAX_REASON_CHARS: Final = 300
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +117,7 @@ async def find_problem(client: Client, run_id: UUID) -> WorkflowProblem | None:
         return MISSING
     info = workflow.workflow_execution_info
     if info.status == WorkflowExecutionStatus.WORKFLOW_EXECUTION_STATUS_TERMINATED:
-        return WorkflowProblem("was terminated")
+        return WorkflowProblem(await _describe_termination(client, workflow))
     if info.HasField("close_time"):
         return WorkflowProblem("ended before the run did") if _age(info.close_time) > CLOSE_GRACE else None
     shards = [await _describe(client, child.workflow_id) for child in workflow.pending_children]
@@ -185,18 +189,34 @@ async def _describe(client: Client, workflow_id: str) -> DescribeWorkflowExecuti
         return None
 
 
-async def _find_task_failure(client: Client, workflow: DescribeWorkflowExecutionResponse) -> str | None:
-    if not workflow.HasField("pending_workflow_task"):
-        return None
-    # Both counts are needed: a signal resets the task's attempt, and the history omits repeated attempts.
+async def _list_recent_events(
+    client: Client, workflow: DescribeWorkflowExecutionResponse
+) -> Sequence[HistoryEvent]:
+    """Return the end of a workflow's history, newest first."""
     request = GetWorkflowExecutionHistoryReverseRequest(
         namespace=client.namespace,
         execution=workflow.workflow_execution_info.execution,
         maximum_page_size=_RECENT_EVENTS,
     )
     response = await client.workflow_service.get_workflow_execution_history_reverse(request, retry=True)
+    return response.history.events
+
+
+async def _describe_termination(client: Client, workflow: DescribeWorkflowExecutionResponse) -> str:
+    """Quote the reason only if Temporal itself gave it. An operator's is not meant for tenants."""
+    for event in await _list_recent_events(client, workflow):
+        termination = event.workflow_execution_terminated_event_attributes
+        if termination.identity == _TEMPORAL_IDENTITY:
+            return f"was terminated by Temporal ({scrub_excerpt(termination.reason, _MAX_REASON_CHARS)})"
+    return "was terminated"
+
+
+async def _find_task_failure(client: Client, workflow: DescribeWorkflowExecutionResponse) -> str | None:
+    if not workflow.HasField("pending_workflow_task"):
+        return None
+    # Both counts are needed: a signal resets the task's attempt, and the history omits repeated attempts.
     causes = []
-    for event in response.history.events:
+    for event in await _list_recent_events(client, workflow):
         if event.HasField("workflow_task_completed_event_attributes"):
             break
         if event.HasField("workflow_task_failed_event_attributes"):
