@@ -11,7 +11,6 @@ from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fi
 from api.console.pages.policies import load_network_field
 from api.console.routing import Context, action
 from api.console.run_inputs import RunInputField, read_input
-from api.definitions.routes import list_definitions
 from api.dependencies import PageQuery
 from api.runs.routes import start_run
 from api.runs.schemas import NewRunRequest, RunOptions, StartQuery
@@ -23,7 +22,7 @@ from runlane.core.names import is_uuid
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory.targets import service as targets
 from runlane.registry.definitions.builtin import BUILTIN
-from runlane.registry.definitions.service import find_definition
+from runlane.registry.definitions.service import find_definition, list_all_definitions
 from runlane.scanning.catalog import PROGRAMS, TOOLS
 from runlane.scanning.tools import Category
 from runlane.workspaces.api_keys import Permission
@@ -83,8 +82,8 @@ async def describe_missing_programs(context: Context) -> str:
 
 
 async def load_scan_fields(context: Context) -> list[Field]:
-    saved = await list_definitions(context.access, validate(PageQuery, {"limit": MAX_LIMIT, "sort": "name"}))
-    definitions = SCAN_TYPES | {each.name: each.name for each in saved.items}
+    saved = await list_all_definitions(context.access.conn, context.access.workspace_id)
+    definitions = SCAN_TYPES | {each.name: each.name for each in saved}
     intrusive_fields = [
         Field("default_logins", "Try default passwords", "Failed sign-ins can lock accounts."),
         Field("intrusive", "Intrusive scan", "Tries exploits and follows unknown links. May change targets."),

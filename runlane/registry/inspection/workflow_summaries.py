@@ -7,9 +7,8 @@ from uuid import UUID
 
 from runlane.core.read_models import described, read_model
 from runlane.db.connection import Connection
-from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.registry.definitions.builtin import BUILTIN
-from runlane.registry.definitions.service import DefinitionDetail, list_definitions
+from runlane.registry.definitions.service import DefinitionDetail, list_all_definitions
 from runlane.registry.inspection.run_counts import get_recent_start
 
 
@@ -98,9 +97,8 @@ async def list_summaries(conn: Connection, workspace_id: UUID) -> list[WorkflowS
             statistics=statistics.get(name, RunStatistics()),
         )
 
-    page = await list_definitions(conn, workspace_id, PageRequest(MAX_LIMIT, sort="name"))  # Above the quota.
     return [
-        *(summarize(each.name, each.body, each) for each in page.items),
+        *(summarize(each.name, each.body, each) for each in await list_all_definitions(conn, workspace_id)),
         *(summarize(name, each.as_json()) for name, each in BUILTIN.items()),
     ]
 

@@ -59,7 +59,8 @@ async def make_current(
     `role` is the database role of the worker that deploys it, for the audit log.
 
     Raises:
-        Invalid: A workflow is not valid (`kind.application`). The caller must then roll back.
+        Invalid: A workflow is not valid, or a quota is exceeded (`kind.application`). The caller must then
+            roll back.
     """
     workspace_id = release.workspace_id
     author = _build_author(release, role)
@@ -69,6 +70,7 @@ async def make_current(
             await _set_schedule(conn, workspace_id, WorkflowSpec(definition={"name": name}), author)
             await definitions.delete_definition(conn, workspace_id, definition_id, author)
             await _mark(conn, definition_id, release, declaration)  # Keeps its waiting events.
+    await _require_room(conn, release)
     for name in sorted(release.workflows):
         await _save(conn, release, name, author, is_deploy=True)
     if release.current_since:
@@ -81,6 +83,19 @@ async def make_current(
     if saved or release.workflows:
         action = AuditAction.RELEASE_ROLLBACK if rollback else AuditAction.RELEASE_DEPLOY
         await record_audit(conn, rollback or author, _build_entry(action, release))
+
+
+async def _require_room(conn: Connection, release: Release) -> None:
+    """Refuse a release that exceeds the quota before its workflows are saved one by one."""
+    live = select(_saved.name).filter_by(workspace_id=release.workspace_id, deleted_at=None)
+    others = set(await query.fetch_values(conn, live)) - release.workflows.keys()
+    if len(others) + len(release.workflows) > definitions.QUOTA.maximum:
+        detail = (
+            f"The release has {len(release.workflows):,} workflows, and its workspace has {len(others):,} "
+            f"other definitions. The quota is {definitions.QUOTA.maximum:,} in all, so nothing was deployed. "
+            "Remove some workflows, or delete definitions with `runlane workflow delete`."
+        )
+        raise Invalid(detail, code="kind.application")
 
 
 async def record_addition(conn: Connection, release: Release, role: str) -> None:
@@ -164,13 +179,13 @@ def _build_entry(action: AuditAction, release: Release) -> AuditEntry:
 
 @asynccontextmanager
 async def _reporting_conflicts(conn: Connection, name: str, unit: str) -> AsyncIterator[None]:
-    """Leave a taken name or a full quota to the health checks, so that no member can block a deploy."""
+    """Leave a taken name to the health checks, so that no member can block a deploy with it."""
     try:
         async with conn.transaction():
             yield
             await parking.unpark(conn, LOOP, [unit])
     except Refused as error:
-        if not isinstance(error, Conflict) or error.code == "definition.builtin":
+        if not isinstance(error, Conflict) or error.code.endswith((".builtin", ".too_many")):
             detail = f"Workflow {name} cannot be registered. {error.describe()}"
             raise Invalid(detail, code="kind.application") from None
         await parking.park(conn, LOOP, unit, error.describe())
