@@ -239,6 +239,13 @@ class Shape:
         return {name: self._owner.declare(each) for name, each in self._schema.get("properties", {}).items()}
 
     @cached_property
+    def tags(self) -> set[str]:
+        """The fields with fixed choices, which can tell the members of a union apart."""
+        return {
+            name for name, each in self.fields.items() if any("enum" in s.constraints for s in each.shapes)
+        }
+
+    @cached_property
     def defaults(self) -> dict[str, object]:
         declared = self._schema.get("properties", {}).items()
         return {name: each["default"] for name, each in declared if "default" in each}
@@ -373,7 +380,8 @@ class Reader:
         if old and value:
             new.check_key_type(old, path)
         kept = {}
-        for name, each in (defaults | value).items():
+        # A tag comes first, or each member of a recursive union would read the whole tree before it fails.
+        for name, each in sorted((defaults | value).items(), key=lambda item: item[0] not in new.tags):
             written = declared.get(name) or (old.extra if old else None)
             self.read(name, old.key if old else None, new.key, f"{path}.keys()")
             if wanted := new.fields.get(name) or new.extra:

@@ -27,7 +27,7 @@ from runlane.db.connection import Connection
 from runlane.db.tables import work_kinds
 from runlane.work.kinds import BUILT_IN_KINDS, AnyKind, runs_at_most_once
 from runlane.work.worker_scopes import covers_sql, serves_sql
-from runlane_sdk._values.json_limits import find_unstorable
+from runlane_sdk._values.json_limits import MAX_DEPTH, find_unstorable
 from runlane_sdk._values.json_schemas import compile_schema
 from runlane_sdk._values.untyped import as_plain_json, check_task_size, has_type_key
 from runlane_sdk._values.validation import MAX_ERRORS, MAX_LISTABLE_ERRORS, MAX_PATH_LENGTH, field_errors
@@ -301,9 +301,9 @@ def _model_errors(model: type[BaseModel], text: str) -> Iterable[tuple[str, str]
 def encode_payload(name: str, payload: object, *, is_step: bool = False) -> str:
     """Return a payload as canonical JSON, or raise `Invalid` if it cannot be stored. `name` is its kind's.
 
-    The payload of a step has no limit of its own, because each of its parts has one.
+    The payload of a step may be larger and deeper, because each of its parts has its own limits.
     """
-    _reject(name, find_unstorable(payload))
+    _reject(name, find_unstorable(payload, 2 * MAX_DEPTH if is_step else MAX_DEPTH))
     try:
         text = encode_canonical(payload)
     except (TypeError, ValueError) as error:

@@ -52,7 +52,7 @@ from runlane.registry.runs.reuse import KEY_TAKEN, AlreadyStarted
 from runlane.registry.runs.start import (
     RunLinks,
     StartRun,
-    check_large_input,
+    check_input,
     insert_run,
     start_run,
     write_targets,
@@ -227,7 +227,7 @@ async def _start_run(conn: Connection, request: StartRun, event: _Event) -> Refu
     """Replace an event with its run, or return the conflict because of which it has to wait."""
     is_event = (pending_triggers.c.workspace_id == request.workspace_id, pending_triggers.c.id == event.id)
     try:
-        values = await check_large_input(request.workspace_id, request.definition, request.input)
+        values = await check_input(request.workspace_id, request.definition, request.input)
         request = replace(request, input=values)
         # An event with a key only joins the line for it. Starting now could overtake an earlier one.
         if (key := request.definition.prepare_start(request.input)[1]) != event.key:

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -20,6 +21,7 @@ from runlane.bridge.events import EVENT_CATALOG, Leaf, envelope
 from runlane.core import names
 from runlane.core.errors import Forbidden, Invalid, NotFound
 from runlane.core.names import validate_resource_name
+from runlane.core.offload import run_in_thread
 from runlane.core.schedule_spec import ScheduleTiming, parse_timing, validate_spec
 from runlane.db import locks, query
 from runlane.db.commands import enqueue_schedule_sync
@@ -310,7 +312,8 @@ async def _validate(
         steps, needs_targets = resolved.definition.steps, resolved.definition.needs_targets
         is_intrusive = check_permission(steps, may_intrude=audit.may_intrude)
         check_opt_in(steps)
-        resolved.definition.prepare_start(run.get("input", {}), run.get("key"))
+        prepare = partial(resolved.definition.prepare_start, run.get("input", {}), run.get("key"))
+        await run_in_thread(request.workspace_id, prepare)
     except Invalid as error:
         errors.update(error.fields or {"definition": error.detail})
     for text in run.get("exclude", ()):

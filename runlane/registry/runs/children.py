@@ -9,7 +9,7 @@ Source: `docs/concepts/workflows.md`, "Children".
 
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Final, cast
+from typing import Final
 from uuid import UUID
 
 from sqlalchemy import select
@@ -246,8 +246,8 @@ class _Starter:
         """Start or resume a job's child and return it, or end the job with the result of an earlier one."""
         stored = await self._read_input(job)
         found, given = await self._select_workflow(job, stored)
-        values = await start.check_large_input(self._parent.workspace_id, found.definition, given.values)
-        given = replace(given, values=cast("dict[str, object]", values))
+        values = await start.check_input(self._parent.workspace_id, found.definition, given.values)
+        given = replace(given, values=values)
         # A child that replaces an earlier one does other work, or repeats what has been compensated.
         seed = (earlier and earlier["key_seed"]) or self._seed
         links = RunLinks(

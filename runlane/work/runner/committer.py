@@ -28,6 +28,7 @@ from runlane.work.runner.in_flight import InFlightItem, follow_up_items, parse_s
 from runlane.work.usage import record_usage
 from runlane_sdk._transport.protocol import EventSpec, FollowUpSpec, SuccessMessage, build_follow_up
 from runlane_sdk._values.codec import Codec
+from runlane_sdk._values.json_limits import MAX_DEPTH
 from runlane_sdk.effects import AttemptEffects
 
 log = structlog.get_logger(__name__)
@@ -113,7 +114,10 @@ class Committer:
         if message.events:
             await _publish(conn, item.claimed, message.events)
         if message.run_starts:
-            starts = [(each.workflow, parse_storable(each.start, "input")) for each in message.run_starts]
+            depth = MAX_DEPTH + 1  # The input is one field of a start.
+            starts = [
+                (each.workflow, parse_storable(each.start, "input", depth)) for each in message.run_starts
+            ]
             await application_events.queue_runs(conn, workspace_id, starts, Chain.of(item.claimed.provenance))
         # If a writer swallowed a database error, COMMIT would roll back silently. This raises instead.
         await conn.execute("SELECT")

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final
 
 from runlane.core import names
@@ -37,7 +37,7 @@ from runlane_sdk._transport.protocol import (
     ReadyMessage,
     SuccessMessage,
 )
-from runlane_sdk._values.json_limits import find_unstorable
+from runlane_sdk._values.json_limits import MAX_DEPTH, find_unstorable
 from runlane_sdk._values.large_values import LARGE_KEY, MAX_INLINE_BYTES, Splitter
 from runlane_sdk._values.snapshots import attach_snapshot, detach_snapshot
 from runlane_sdk.errors import TransientError
@@ -139,7 +139,10 @@ async def success_result(
     Raises `Invalid` if the handler's return value, or a new work item that it requested, is not valid.
     """
     chain = Chain.of(item.claimed.provenance)
-    follow_ups = tuple(chain.pass_to(each) for each in follow_up_items(message.follow_ups, kinds))
+    size = sum(len(each.payload) for each in message.follow_ups)
+    convert = partial(follow_up_items, message.follow_ups, kinds)
+    checked = await run_in_thread(item.claimed.workspace_id, convert, size_chars=size)
+    follow_ups = tuple(chain.pass_to(each) for each in checked)
     is_small = len(message.result) <= MAX_INLINE_BYTES // 4 and LARGE_KEY not in message.result
     if is_small or "job" not in item.claimed.provenance:
         return AttemptSuccess(
@@ -181,10 +184,10 @@ def build_request(claimed: ClaimedItem, payload: object) -> AttemptRequest:
     )
 
 
-def parse_storable(text: str, subject: str) -> Any:
+def parse_storable(text: str, subject: str, depth: int = MAX_DEPTH) -> Any:
     """Parse JSON from a handler, or raise `Invalid` if PostgreSQL could not store it unchanged."""
     value = json.loads(text)
-    for path, message in find_unstorable(value, path=subject):
+    for path, message in find_unstorable(value, depth, subject):
         raise Invalid(
             f"Cannot store the value of {path:.200} in the database. {message}", code=f"work.{subject}"
         )

@@ -8,10 +8,11 @@ import json
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import cache, lru_cache, partial
 from importlib.util import find_spec
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import pydantic_core
 from pydantic_core import SchemaValidator, core_schema
@@ -31,6 +32,9 @@ FORMATS: Final = {
     "uri": SchemaValidator(core_schema.url_schema()),
     "uuid": SchemaValidator(core_schema.uuid_schema()),
 }
+
+_FIRST_ERRORS: Final = ContextVar[dict[tuple[int, int], "ValidationError | None"]]("first_errors")
+"""For the value that is being checked, what each reference has found in each part. The keys are their IDs."""
 
 
 @lru_cache(maxsize=1024)
@@ -63,6 +67,32 @@ def _build_validator_class() -> Any:
         if parser is not None and isinstance(value, str) and not parser.isinstance_python(value):
             yield ValidationError("mismatch")
 
+    def check_reference(keyword: str, validator: Any, target: str, value: object, schema: Any) -> Any:
+        """Check each part only once. The alternatives of a recursive union all lead to the same parts."""
+        known = _FIRST_ERRORS.get()
+        key = (id(schema), id(value))
+        if key in known:
+            yield from [copy_error(first)] if (first := known[key]) else ()
+            return
+        for error in Draft202012Validator.VALIDATORS[keyword](validator, target, value, schema):
+            known.setdefault(key, copy_error(error))
+            yield error
+        known.setdefault(key, None)
+
+    def copy_error(error: ValidationError) -> ValidationError:
+        """An error's path grows as it is passed up."""
+        rule = {name: getattr(error, name) for name in ("validator", "validator_value", "instance", "schema")}
+        return ValidationError("mismatch", path=error.path, context=error.context, **rule)
+
+    def check_tagged(validator: Any, choices: Any, value: object, schema: Any) -> Iterator[Any]:
+        """Check only the alternative that a discriminator names, so that errors name their fields."""
+        with suppress(LookupError, TypeError):
+            tags = schema["discriminator"]
+            chosen = {"$ref": tags["mapping"][cast("Any", value)[tags["propertyName"]]]}
+            if chosen in choices:
+                return cast("Iterator[Any]", validator.descend(value, choices[choices.index(chosen)]))
+        return check_choices(validator, choices, value, is_exclusive=True)
+
     def check_choices(validator: Any, choices: Any, value: object, *, is_exclusive: bool) -> Iterator[Any]:
         """Keep only the first error of each alternative. A long list could otherwise give millions."""
         errors = []
@@ -76,7 +106,8 @@ def _build_validator_class() -> Any:
 
     keywords = {
         "anyOf": lambda validator, each, value, _: check_choices(validator, each, value, is_exclusive=False),
-        "oneOf": lambda validator, each, value, _: check_choices(validator, each, value, is_exclusive=True),
+        "oneOf": check_tagged,
+        **{keyword: partial(check_reference, keyword) for keyword in ("$ref", "$dynamicRef")},
         "pattern": lambda _, pattern, value, _schema: check_text(compile_pattern(pattern), value),
         "format": lambda _, name, value, _schema: check_text(FORMATS.get(name), value),
         # Left to the handler, because hostile input makes the first two slow and the third rounds floats.
@@ -95,7 +126,8 @@ def _build_validator(schema_json: bytes) -> "Validator":
 def compile_schema(schema: Mapping[str, Any]) -> Callable[[str], Iterable[tuple[str, str]]]:
     """Return a function that validates JSON text against a JSON Schema.
 
-    It yields `(dotted field path, message)` for each error. Messages omit the values, which may be secret.
+    It yields `(dotted field path, message)` for the first errors, in time that is proportional to the text.
+    Messages omit the values, which may be secret.
     """
     if not _can_check():
         return lambda _: ()
@@ -139,7 +171,12 @@ def list_schema_errors(schema: Mapping[str, Any], value: object, path: str) -> d
 
 
 def _find_errors(validator: "Validator", text: str) -> Iterator[tuple[str, str]]:
-    for error in validator.iter_errors(json.loads(text)):
+    token = _FIRST_ERRORS.set({})
+    try:
+        errors = list(islice(validator.iter_errors(json.loads(text)), MAX_ERRORS))
+    finally:
+        _FIRST_ERRORS.reset(token)
+    for error in errors:
         path = [str(part) for part in error.absolute_path]
         if error.validator == "required":
             for name in error.validator_value:
@@ -150,9 +187,12 @@ def _find_errors(validator: "Validator", text: str) -> Iterator[tuple[str, str]]
                 if name not in (known := error.schema.get("properties", ())):
                     yield ".".join([*path, name]), describe_unknown_field(name, known)
         else:
-            yield ".".join(path), f"Input should match {_describe_rule(error):.200}"
+            yield ".".join(path), f"Input should match {' or '.join(islice(_list_rules(error), 20)):.200}"
 
 
-def _describe_rule(error: "ValidationError") -> str:
-    """Name the broken rule, or that of each alternative, such as `type: integer or type: null`."""
-    return " or ".join(map(_describe_rule, error.context)) or f"{error.validator}: {error.validator_value}"
+def _list_rules(error: "ValidationError") -> Iterator[str]:
+    """Yield the broken rule, or that of each alternative, such as `type: integer` and `type: null`."""
+    if not error.context:
+        yield f"{error.validator}: {error.validator_value}"
+    for each in error.context:
+        yield from _list_rules(each)

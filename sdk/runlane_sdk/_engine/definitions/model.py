@@ -4,7 +4,7 @@ import hashlib
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from pydantic import Field, model_validator
 from pydantic_core import to_json
@@ -216,15 +216,18 @@ class Definition:
 
         Checking a large input can take seconds, so passing the result again costs nothing.
         """
-        rules = (self.inputs, self.input_schema)
-        if isinstance(values, _CheckedInput) and values.rules == rules:
-            return values
+        if self.has_checked(values):
+            return cast("_CheckedInput", values)
         values = values if self.inputs is None else validate_input(self.inputs, values)
         if self.input_schema is not None:
             values = validate_against_schema(self.input_schema, values)
         checked = _CheckedInput(values)
-        checked.rules = rules
+        checked.rules = (self.inputs, self.input_schema)
         return checked
+
+    def has_checked(self, values: Mapping[str, object]) -> bool:
+        """Return whether an input is a result of `check_input` with the same rules."""
+        return isinstance(values, _CheckedInput) and values.rules == (self.inputs, self.input_schema)
 
     def select_event_fields(self, event: Mapping[str, object]) -> dict[str, object]:
         """Return the input for one of Runlane's events, without the fields that the input would refuse."""

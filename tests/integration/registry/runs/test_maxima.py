@@ -1,0 +1,125 @@
+"""A run at a documented maximum works on real servers, and one past it is refused."""
+
+from asyncio import to_thread
+from uuid import UUID
+
+import pytest
+from temporalio.client import WorkflowExecutionStatus
+
+from lanes.tasks.triggers import start_triggered
+from runlane.core.errors import Invalid
+from runlane.registry.definitions import service as definitions
+from runlane.work.applications import register_kinds
+from runlane_sdk import InvalidInput, Workflow, task
+from runlane_sdk._engine.definitions.parser import MAX_STEP_NAME_CHARS, MAX_STEPS
+from runlane_sdk._values.json_limits import MAX_DEPTH
+from runlane_sdk.kinds import MAX_NAME_LENGTH
+from tests.support.api_harness import assert_problem
+from tests.support.paths import ROOT
+from tests.support.registry import rule_workflows as rules
+from tests.support.registry.applications import ServerClient, register_application
+from tests.support.registry.examples import serving
+from tests.support.registry.fake_workers import FakeWorker
+from tests.support.registry.task_steps import lanes
+from tests.support.waiting import until
+from workflows.timeline import TOOLS
+
+pytestmark = pytest.mark.integration
+
+LONGEST_NAME = "\U0001f600" * 100
+
+
+def _nothing() -> None: ...
+
+
+async def test_most_steps_with_the_longest_names_wait_and_end_in_one_workflow(flow):
+    runs = flow.runs
+    kinds = [task(name=f"t{n}".ljust(MAX_NAME_LENGTH, "x"))(_nothing).kind.spec for n in range(MAX_STEPS - 1)]
+    async with runs.api.pool.acquire() as conn:
+        await register_kinds(conn, kinds, "long")
+    gate = "gate".ljust(64, "x")
+    jobs = {gate: {"run": "approval", "config": {"message": "\U0001f600" * 1_000}}} | {
+        kind.name[:64]: {"run": f"task:{kind.name}", "needs": [gate], "name": "é" * MAX_STEP_NAME_CHARS}
+        for kind in kinds
+    }
+    too_many = {"name": "many", "jobs": jobs | {"last": {"run": "approval"}}}
+    refused = await runs.caller.http.post("/v1/runs", json={"definition": too_many})
+    assert "100" in assert_problem(refused, 422, "definition.invalid")["fields"]["jobs"]
+
+    async with runs.harness.workers(), lanes(runs.harness):
+        run_id = (await runs.post("runs", definition={"name": LONGEST_NAME, "jobs": jobs}))["run_id"]
+        await runs.harness.relay()
+        handle = runs.harness.handle(UUID(run_id))
+
+        async def is_shown():
+            found = await handle.describe()
+            return found.typed_search_attributes.get(TOOLS) or found.close_time
+
+        await until(is_shown)
+        waiting = await handle.describe()
+        assert waiting.status is WorkflowExecutionStatus.RUNNING
+        await runs.post(f"runs/{run_id}/steps/{gate}/approve")
+
+        async def is_cancelled():
+            return (await handle.describe()).status is WorkflowExecutionStatus.CANCELED
+
+        await runs.post(f"runs/{run_id}/cancel")
+        await until(is_cancelled)
+
+    assert (await handle.describe()).run_id == waiting.run_id
+
+
+async def test_deepest_rule_is_an_input_a_signal_and_a_follow_up(flow):
+    harness = flow.runs.harness
+    program = await register_application(flow, rules.__name__, ROOT)
+    client = ServerClient(flow.runs.caller)
+    policy = rules.Policy(**rules.DEEPEST)
+
+    def play():
+        assert rules.judge.start(policy, client=client).result(rules.depth) == MAX_DEPTH
+        run = rules.relay.start(client=client)
+        run.send(rules.amendment, policy)
+        run.wait()
+
+    async def count_completed():
+        await start_triggered(harness.pool)
+        return await harness.pool.fetchval(
+            "SELECT count(*) = 3 FROM job_histories WHERE status = 'completed'"
+        )
+
+    async with serving(harness, program), harness.workers(), lanes(harness):
+        await to_thread(play)
+        await until(count_completed)
+
+    with pytest.raises(InvalidInput, match="16 levels"):
+        await to_thread(rules.judge.start, rules.nest(MAX_DEPTH + 1), client=client)
+    wrong = {"definition": "judge", "input": rules.nest(MAX_DEPTH, "one")}
+    problem = assert_problem(await flow.runs.caller.http.post("/v1/runs", json=wrong), 422, "run.input")
+    assert list(problem["fields"]) == [f"input.rule{'.left' * (MAX_DEPTH - 2)}.value"]
+
+
+def _build_worker(revision, count, **options):
+    specs = []
+    for number in range(count):
+        workflow = Workflow(f"w{number}".ljust(100, "x"), **options)
+        workflow.wait("pause", "1h")
+        specs.append(workflow.spec)
+    return FakeWorker(revision, "shop", revision, ["shop"], specs)
+
+
+@pytest.mark.parametrize("maximum", [3, pytest.param(1_000, marks=pytest.mark.slow)])
+async def test_release_that_exceeds_the_quota_is_refused_whole(flow, monkeypatch, maximum):
+    assert definitions.QUOTA.maximum == 1_000
+    monkeypatch.setattr(
+        definitions, "QUOTA", definitions.Quota("definition", definitions.QUOTA.table, maximum)
+    )
+    await flow.save("by-hand", {"gate": {"run": "approval"}})
+
+    async with flow.runs.api.pool.acquire() as conn, conn.transaction():
+        await _build_worker("v1", maximum - 1).renew(conn)
+        with pytest.raises(Invalid, match=f"The quota is {maximum:,} in all"):
+            async with conn.transaction():
+                await _build_worker("v2", maximum).check(conn)
+
+    listed = (await flow.runs.caller.http.get("/v1/workflows")).json()["items"]
+    assert [each["release"] for each in listed if each["id"]] == [None] + ["shop@v1"] * (maximum - 1)
