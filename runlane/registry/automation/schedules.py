@@ -190,6 +190,8 @@ async def update_schedule(
     values = await _validate(conn, request, current.as_of, audit, has_new_scope="scope" in changes.run)
     if audit.name:
         values["editors"] = record_edit(current.editors, current.run, values["run"], audit.name)
+    if all(getattr(current, name) == value for name, value in values.items()):
+        return current
     if request.name != current.name:
         await QUOTA.reserve_name(conn, request.workspace_id, request.name, _IS_LIVE)
     if spec != current.spec and current.paused_at is None:
