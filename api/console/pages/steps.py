@@ -305,6 +305,8 @@ async def _describe_approval(context: Context, run: RunDetail, step_id: str) -> 
         facts[f"Then {step.step_id}"] = Mono(
             f"{step.run} {encode_json(step.config)}" if step.config else step.run
         )
+    if approval.refusal_steps:
+        facts["A refusal runs"] = Mono(", ".join(step.step_id for step in approval.refusal_steps))
     results = {each.step_id: each.result for each in approval.results}
     return Facts(facts, "What this approval covers"), await list_large_values(context, run.id, results)
 

@@ -8,12 +8,13 @@ from runlane.registry.definitions.keys import find_key_uses
 from runlane.registry.definitions.model import Definition, StepDefinition
 from runlane.registry.definitions.service import list_unplanned_children
 from runlane.work.registry import load_kinds
+from runlane_sdk._engine.refused_approvals import describe_spared_handlers
 from runlane_sdk._engine.step_graph import Condition, WorkflowTool
 
 
 async def list_warnings(conn: Connection, workspace_id: UUID, definition: Definition) -> list[str]:
     """Return all warnings about a definition, each with its remedy."""
-    warnings = list(describe_unguarded_joins(definition))
+    warnings = [*describe_unguarded_joins(definition), *describe_spared_handlers(definition)]
     warnings += await list_unplanned_children(conn, workspace_id, definition)
     tasks = {step.step_id: step.task for step in definition.steps if step.task}
     if not tasks:

@@ -83,13 +83,26 @@ class _Starts:
         if step.condition is Condition.ALWAYS:
             return False
         if step.condition is Condition.FAILURE:
-            has_failure = any(has_failed(each, has_timed_out=self._has_timed_out) for each in upstream)
-            return self._has_upstream_ended(step) and not has_failure
+            return self._has_upstream_ended(step) and not self._has_failure_to_handle(step)
         if any(each.status in UNSUCCESSFUL for each in upstream):
             return True
         if step.condition is Condition.ANY:
             return not self._has_branch(step) or any(map(self._is_skipped_by_failure, upstream))
         return not all(map(self._is_passable, step.needs))
+
+    def _has_failure_to_handle(self, handler: Step) -> bool:
+        """A refusal concerns a handler only if a step that it needs has started, such as the approval."""
+        failed = [s for s in self._upstream(handler) if has_failed(s, has_timed_out=self._has_timed_out)]
+        refused = {step.step_id for step in failed if step.is_approval and step.status is StepStatus.FAILED}
+        if len(failed) > len(refused):
+            return True
+        return bool(refused) and any(self._has_started(self._steps[need], refused) for need in handler.needs)
+
+    def _has_started(self, step: Step, refused: set[str]) -> bool:
+        if step.status in (StepStatus.COMPLETED, StepStatus.FAILED):
+            return True
+        has_early_value = step.is_receive and not refused.isdisjoint(self._above[step.step_id])
+        return step.jobs_total > 0 and not has_early_value
 
     def _is_passable(self, step_id: str) -> bool:
         return self._steps[step_id].status is not StepStatus.SKIPPED and step_id not in self._unapproved

@@ -1,7 +1,6 @@
 """Children with a key, unread values and the ways to start a run. Most tests also run in the fixture."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import pairwise
@@ -10,21 +9,17 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-import pytest_asyncio
 
 from runlane.local.doctor.definitions import check_definitions
-from runlane.local.embedded.supervisor import Stack
-from runlane.maintenance import invariants
 from runlane.registry.runs import concurrency, task_functions
 from runlane.settings import Settings
 from runlane.work.chains import MAX_EVENT_HOPS
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext
-from tests.support.databases import Database, open_loader
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.seeds import list_seeds
 from tests.support.registry.shop_cases import ShopCase
-from tests.support.registry.shops import CART, ORDER, PAYMENT, InlineShop, ServerShop, Shop, call, undo
+from tests.support.registry.shops import CART, PAYMENT, ServerShop, Shop, call, undo
 from tests.support.registry.task_steps import CLAIM, Runs, echo, fake_queue_worker, lanes
 from tests.support.waiting import until
 
@@ -39,26 +34,6 @@ _TIMES = "SELECT id::text, started_at, closed_at FROM job_histories"
 SEEDS = [
     pytest.param(seed, marks=() if seed < 2 else pytest.mark.slow) for seed in list_seeds("SHOP_CASES", 30)
 ]
-
-
-@pytest_asyncio.fixture
-async def server(flow: Flow, stack: Stack, database: Database) -> AsyncIterator[ServerShop]:
-    async with await open_loader(stack, database) as loader:
-        yield await _stock(ServerShop(flow, loader))
-    async with flow.runs.api.pool.acquire() as conn:
-        violations = await invariants.check(conn, None, at_rest=False)
-    assert not [each for each in violations if each.name.startswith(("I2", "I5"))]
-
-
-@pytest_asyncio.fixture(params=["server", "fixture"])
-async def shop(request: pytest.FixtureRequest, server: ServerShop) -> Shop:
-    return server if request.param == "server" else await _stock(InlineShop())
-
-
-async def _stock(shop: Any) -> Any:
-    for name, definition in {"payment": PAYMENT, "order": ORDER, "cart": CART}.items():
-        await shop.save(name, definition)
-    return shop
 
 
 async def _list_ids(shop: Shop, name: str) -> list[UUID]:
