@@ -1362,6 +1362,8 @@ CREATE TABLE job_histories (
     failed_step text,
     error_type text,
     stop_request jsonb,
+    message_seed uuid,
+    is_given_up boolean DEFAULT false NOT NULL,
     CONSTRAINT job_histories_check CHECK (((status = ANY (ARRAY['completed'::text, 'failed'::text, 'cancelled'::text])) = (closed_at IS NOT NULL))),
     CONSTRAINT job_histories_hops_check CHECK (((hops >= 0) AND (hops <= 8))),
     CONSTRAINT job_histories_max_age_days_check CHECK ((max_age_days > 0)),
@@ -2068,6 +2070,25 @@ GRANT SELECT ON TABLE members TO runlane_member;
 GRANT SELECT(id) ON TABLE members TO runlane_worker;
 GRANT SELECT(workspace_id) ON TABLE members TO runlane_worker;
 GRANT SELECT(subject) ON TABLE members TO runlane_worker;
+
+-- message_counts
+
+CREATE TABLE message_counts (
+    workspace_id uuid NOT NULL,
+    digest uuid NOT NULL,
+    accepted integer NOT NULL
+);
+
+ALTER TABLE ONLY message_counts FORCE ROW LEVEL SECURITY;
+COMMENT ON TABLE message_counts IS 'How often a message key was accepted as new.';
+ALTER TABLE ONLY message_counts
+    ADD CONSTRAINT message_counts_pkey PRIMARY KEY (workspace_id, digest);
+ALTER TABLE ONLY message_counts
+    ADD CONSTRAINT message_counts_workspace_id_fkey FOREIGN KEY (workspace_id) REFERENCES workspaces(id) ON DELETE CASCADE;
+ALTER TABLE message_counts ENABLE ROW LEVEL SECURITY;
+CREATE POLICY tenant ON message_counts TO runlane_api USING ((workspace_id = (NULLIF(current_setting('runlane.workspace'::text, true), ''::text))::uuid));
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE message_counts TO runlane_system;
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE message_counts TO runlane_api;
 
 -- notification_mutes
 
@@ -3539,7 +3560,9 @@ CREATE TABLE sent_values (
     run_key text,
     start_request jsonb,
     undo_id text,
-    is_discarded boolean DEFAULT false NOT NULL
+    is_discarded boolean DEFAULT false NOT NULL,
+    key_seed uuid NOT NULL,
+    is_put_back boolean DEFAULT false NOT NULL
 );
 
 ALTER TABLE ONLY sent_values FORCE ROW LEVEL SECURITY;

@@ -9,7 +9,7 @@ Source: `docs/operations/backup/after-restore.md`.
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from enum import StrEnum
 from typing import Final
@@ -26,12 +26,14 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import deliveries, pauses, pending_triggers, schedule_firings
 from runlane.registry.automation.triggers import discard_triggers
+from runlane.registry.definitions.service import read_definition
 from runlane.registry.lifecycle.pending_reason import PauseLevel
 from runlane.registry.lifecycle.wakeups import nudge_firings
 from runlane.registry.runs.cancel import cancel_run
 from runlane.work.admin import cancel_items
 from runlane.work.model import ItemSelector
 from runlane.work.registry import BUILT_IN
+from runlane_sdk._engine.message_keys import list_order_dependent
 from runlane_sdk._engine.run_state import StopRequest
 
 REASON: Final = "Discarded after a restore."
@@ -60,11 +62,14 @@ class WaitingWork:
     """When it was requested or scheduled."""
     is_new: bool
     """Whether that was after the restore."""
+    order_dependent_steps: Sequence[str] = ()
+    """For a loop, the steps whose idempotency keys can change if its signals arrive in another order."""
 
 
 # A schedule that catches up creates its run or item after the restore, for a time before it.
 _WAITING: Final = f"""
-SELECT p.workspace_id, s.name AS workspace, w.*, w.since > p.created_at AS is_new
+SELECT p.workspace_id, s.name AS workspace, w.*, w.since > p.created_at AS is_new,
+  '{{}}'::text[] AS order_dependent_steps
 FROM pauses p JOIN workspaces s ON s.id = p.workspace_id, LATERAL (
   SELECT '{WaitingKind.FIRING}', c.id::text, c.name, f.due_at
   FROM schedule_firings f JOIN schedules c ON c.id = f.schedule_id
@@ -93,11 +98,20 @@ FROM pauses p JOIN workspaces s ON s.id = p.workspace_id, LATERAL (
 WHERE p.level = '{PauseLevel.RESTORE}' AND p.resumed_at IS NULL AND s.deleted_at IS NULL
 ORDER BY s.name, s.id, w.since, w.id
 """
+_OPEN_LOOPS: Final = """
+SELECT workspace_id, definition, array_agg(id::text) FROM job_histories
+WHERE chain_id IS NOT NULL AND closed_at IS NULL GROUP BY 1, 2
+"""
 
 
 async def list_waiting(conn: Connection) -> list[WaitingWork]:
     """Return all unfinished work of the workspaces that are paused after a restore, oldest first in each."""
-    return await query.fetch_all(conn, _WAITING, WaitingWork, list(BUILT_IN))
+    waiting = await query.fetch_all(conn, _WAITING, WaitingWork, list(BUILT_IN))
+    steps = {}
+    for workspace_id, definition, run_ids in await conn.fetch(_OPEN_LOOPS):
+        found = list_order_dependent(await read_definition(conn, workspace_id, definition))
+        steps |= dict.fromkeys(run_ids, found)
+    return [replace(each, order_dependent_steps=steps.get(each.id, ())) for each in waiting]
 
 
 async def discard_waiting(conn: Connection, only: Collection[str] = ()) -> list[WaitingWork]:

@@ -94,6 +94,8 @@ class Run(Resource):
     """The runs before and after it in the chain."""
     unread_values: dict[str, int] = {}
     """For a repeating workflow, the number of queued signals for each `receive` step."""
+    holds_key: bool = False
+    """Whether it is a failed loop, behind which the signals for its key wait."""
     scheduled_at: datetime | None = None
     """The scheduled time that its steps see."""
     created_at: datetime

@@ -222,6 +222,16 @@ class RunHandle:
             return CancelOutcome.TOO_LATE
         return CancelOutcome(str(answer["outcome"]))
 
+    def give_up(self, reason: str | None = None) -> None:
+        """Give up a failed loop, so that the next `Workflow.send` for its key starts a new one.
+
+        The signals that wait behind it stay listed as unread. `reason` is recorded in the audit log.
+
+        Raises:
+            ApiError: No signals would wait behind this run (`run.not_failed_loop`).
+        """
+        self.client.post(f"/v1/runs/{self.id}/give-up", {"reason": reason}, idempotent=True)
+
     def cancel_step(self, step: StepRef[object] | str, reason: str | None = None) -> None:
         """Cancel one `step`, and record the `reason`. The steps that depend on it are skipped.
 

@@ -174,6 +174,8 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
             has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
             if run.status is RunStatus.FAILED or has_failed_task:
                 actions.append(f"{path}/rerun-failed")
+    if run.holds_key:
+        actions.append(f"{path}/give-up")
     if await _can_move(context, run):
         actions.append(f"{path}/rerun-current")
     blocks.append(steps if run.is_scan else None)  # What a scan has missed matters more.
@@ -410,6 +412,16 @@ async def pause_run(context: Context, run_id: UUID) -> Form:
 async def resume_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     return Form(f"Resume “{run.name}”?", partial(rest.resume_run, context.access, run_id), "Run resumed.")
+
+
+@action("/runs/{run_id:uuid}/give-up", Permission.RUNS_WRITE, "Give up")
+async def give_up_run(context: Context, run_id: UUID) -> Form:
+    run = await rest.get_run(context.access, context.resources, run_id)
+    text = (
+        f"Give up the failed loop “{run.name}”? The next signal for its key starts a new loop, without this "
+        "one's state. Signals that are waiting stay listed as unread."
+    )
+    return Form(text, partial(rest.give_up_run, context.access, run_id), "Loop given up.")
 
 
 async def _rerun(context: Context, run_id: UUID, body: RerunRun) -> Done:

@@ -24,6 +24,7 @@ class AuditAction(StrEnum):
     """The kinds of operator action that the audit log records, such as cancelling a run."""
 
     RUN_CANCEL = "run.cancel"
+    RUN_GIVE_UP = "run.give_up"
     RUN_RERUN = "run.rerun"
     RUN_RESUME = "run.resume"
     RUNS_BULK = "runs.bulk"

@@ -87,6 +87,11 @@ async def _run(*, show: bool, discard: bool, only: list[str], release: bool) -> 
             note("so start it, and then look again with `runlane admin restored --list`.")
         waiting = await keys.in_transaction(settings, restore_review.list_waiting)
     print_rows([asdict(each) | {"since": each.since.isoformat()} for each in waiting], _WAITING_COLUMNS)
+    for each in (each for each in waiting if each.order_dependent_steps):
+        note(
+            f"warning: If the signals of loop {each.id} ({each.name}) arrive in another order, these steps "
+            f"can get other idempotency keys than before: {', '.join(each.order_dependent_steps)}."
+        )
     note(f"Waiting: {len(waiting)}. Drop what must not run with `runlane admin restored --discard`,")
     note("and then resume the rest with `runlane admin restored --release`.")
 

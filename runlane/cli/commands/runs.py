@@ -275,6 +275,8 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
         fields.append(("NEXT RUN", found["next_id"]))
     if found.get("unread_values"):
         fields.append(("UNREAD VALUES", f"runlane api GET runs/{found['id']}/unread-values"))
+    if found.get("holds_key"):
+        fields.append(("SIGNALS WAIT", f"Rerun it with --failed, or: runlane run give-up {found['id']}"))
     if found["successor_id"]:
         fields.append(("RERUN AS", found["successor_id"]))
     fields += [(name.upper(), found[name]) for name in ("key", "timeout_s", "scheduled_at") if found[name]]
@@ -379,6 +381,9 @@ def _describe_approval(run_id: object, step_id: str, approval: Json) -> Iterator
     for step in get_field(approval, "next_steps", list[Json]):
         options = f" {_as_text(step['config'])}" if step["config"] else ""
         yield f"  Then {step['step_id']}: {step['run']}{options}"
+    refusal = ", ".join(str(step["step_id"]) for step in get_field(approval, "refusal_steps", list[Json]))
+    if refusal:
+        yield f"  A refusal runs: {refusal}"
 
 
 def _as_text(value: object) -> str:
@@ -478,6 +483,17 @@ def resume(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/resume", {"reason": reason})
     print_result(result, f"Resumed run {result['run_id']} ({result['status']}).", as_json=as_json)
+
+
+@app.command("give-up")
+def give_up(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Give up a failed loop, so that the next signal for its key starts a new one.
+
+    The signals that wait behind it stay listed as unread.
+    """
+    with open_client() as client:
+        result = client.post(f"{PATH}/{client.resolve(PATH, run)}/give-up", {"reason": reason})
+    print_result(result, f"Gave up the loop of run {result['run_id']}. Its key is free.", as_json=as_json)
 
 
 @app.command("rerun")

@@ -110,6 +110,7 @@ from runlane.db.tables.policies import (
 from runlane.db.tables.runs import (
     commands,
     job_histories,
+    message_counts,
     operations,
     pending_scan_events,
     run_hosts,

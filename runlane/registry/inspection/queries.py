@@ -52,6 +52,7 @@ from runlane.registry.lifecycle.guards import IN_PROGRESS, is_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
 from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
+from runlane.registry.runs.failed_loops import holds_key
 from runlane.registry.runs.failure_causes import UNKNOWN
 from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS, is_step, lacks_jobs
 from runlane.registry.runs.search import SearchPlan, find_matches, matches_text, next_run_misses, plan_search
@@ -449,6 +450,7 @@ class RunDetails(DescribedRun):
     compacted_jobs: int = described("Completed jobs that found nothing new and are no longer listed.")
     steps: list[Step]
     unread_values: dict[str, int] = described("By step, the values that its chain has not received yet.")
+    holds_key: bool = described("Whether it is a failed loop, behind which the signals for its key wait.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -659,6 +661,7 @@ async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, cache: Job
         compacted_jobs=await query.fetch_value(conn, compacted) or 0,
         steps=await _list_steps(conn, workspace_id, run_id, counts, state),
         unread_values=await count_unread(conn, workspace_id, run_id) if run.chain_id else {},
+        holds_key=bool(run.chain_id) and await holds_key(conn, workspace_id, run_id),
         targets=target_ids,
         target_values=await query.fetch_values(conn, values.order_by(targets.c.id)),
         targets_total=await query.count(conn, in_run),

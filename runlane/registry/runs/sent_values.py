@@ -8,6 +8,7 @@ are made while the chain's latest run is locked.
 Source: `docs/guides/workflows/repeat.md`, "Send values to a chain".
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -31,13 +32,17 @@ from runlane.db.tables import job_histories, sent_values
 from runlane.registry.compatibility.step_fit import read_unread_value
 from runlane.registry.definitions.model import Definition
 from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
+from runlane.registry.runs import message_seeds
 from runlane.registry.runs.lookups import LockedRun
+from runlane.registry.runs.message_seeds import MessageName
 from runlane.work import large_values
 from runlane.work.declared_types import Misfit
 from runlane.work.large_values import Holder
 from runlane.work.model import keep_floats
 from runlane_sdk._engine.advancement import ValueUndo
+from runlane_sdk._engine.job_specs import derive_seed
 from runlane_sdk._engine.linked_runs import MAX_UNREAD_VALUES, describe_full_queue, describe_other_value
+from runlane_sdk._engine.step_graph import Step
 from runlane_sdk._engine.unread_values import describe_unread
 from runlane_sdk._values.json_schemas import list_schema_errors
 from runlane_sdk._values.large_values import Splitter
@@ -51,8 +56,9 @@ SELECT {without_snapshot_sql("value")} = $5::text::jsonb FROM sent_values
 WHERE workspace_id = $1 AND chain_id = $2 AND step_id = $3 AND key = $4
 """
 _INSERT: Final = """
-INSERT INTO sent_values (workspace_id, chain_id, step_id, key, value, sent_by, run_key, start_request, run_id)
-VALUES ($1, $2, $3, $4, $5::text::jsonb, $6, $7, $8::text::jsonb, $9) RETURNING id
+INSERT INTO sent_values (workspace_id, chain_id, step_id, key, value, sent_by, run_key, start_request, run_id,
+                         key_seed, created_at)
+VALUES ($1, $2, $3, $4, $5::text::jsonb, $6, $7, $8::text::jsonb, $9, $10, clock_timestamp()) RETURNING id
 """
 _GIVE_TO_UNDO: Final = """
 UPDATE sent_values SET run_id = $1, undo_id = $3, start_request = NULL
@@ -72,9 +78,22 @@ WITH taken AS (
   WHERE id = (SELECT id FROM sent_values WHERE chain_id = $3 AND step_id = $2 AND run_id IS NULL
               ORDER BY id LIMIT 1)
     AND (SELECT received IS NULL FROM run_steps WHERE run_id = $1 AND step_id = $2)
-  RETURNING value
+  RETURNING value, key_seed, key
 )
 UPDATE run_steps SET received = taken.value FROM taken WHERE run_id = $1 AND step_id = $2
+RETURNING taken.key_seed, taken.key
+"""
+# Of the values that a step has taken in a run and its reruns, only the last one has not been compensated.
+_PUT_BACK: Final = """
+UPDATE sent_values SET run_id = NULL, is_put_back = true WHERE id IN (
+  SELECT DISTINCT ON (step_id) id FROM sent_values
+  WHERE run_id = ANY ($1::uuid[]) AND step_id = ANY ($2::text[]) AND undo_id IS NULL AND NOT is_discarded
+  ORDER BY step_id, id DESC)
+  AND (SELECT received IS NOT NULL FROM run_steps WHERE run_id = $3 AND step_id = sent_values.step_id)
+"""
+_TAKE_AGAIN: Final = """
+UPDATE sent_values SET run_id = $1, is_put_back = false
+WHERE chain_id = $2 AND step_id = ANY ($3::text[]) AND run_id IS NULL AND is_put_back
 """
 
 
@@ -135,6 +154,7 @@ async def add(conn: Connection, run: LockedRun, message: Message) -> UUID:
         run.key,
         message.start_request,
         None if run.chain_id else run.id,
+        await message_seeds.accept(conn, MessageName.for_run(run, message.step_id, message.key)),
     )
     return message_id
 
@@ -165,20 +185,37 @@ async def report_unread(conn: Connection, run: LockedRun, refusal: str | None = 
     if refusal:
         reasons.append(f"No new run could start for them. {refusal}")
     if reasons:
-        event = envelope(
-            EVENT_CATALOG.workflow.run.held,
-            RunPayload(run_id=run.id, name=run.name, kind=run.kind, reason=" ".join(reasons)),
-            workspace_id=run.workspace_id,
-            subject=names.run_subject(run.id),
-            ordinal="unread",
-            hops=run.hops,
-        )
-        await outbox.insert(conn, [event])
+        await alert(conn, run, " ".join(reasons), "unread")
 
 
-async def take(conn: Connection, run_id: UUID, step_id: str, chain_id: UUID) -> None:
+async def alert(conn: Connection, run: LockedRun, reason: str, ordinal: str) -> None:
+    """Publish `workflow.run.held`, which tells a person that a loop needs a decision."""
+    event = envelope(
+        EVENT_CATALOG.workflow.run.held,
+        RunPayload(run_id=run.id, name=run.name, kind=run.kind, reason=reason),
+        workspace_id=run.workspace_id,
+        subject=names.run_subject(run.id),
+        ordinal=ordinal,
+        hops=run.hops,
+    )
+    await outbox.insert(conn, [event])
+
+
+async def take(conn: Connection, run_id: UUID, step_id: str, chain_id: UUID, steps: Sequence[Step]) -> None:
     """Give a running `receive` step the oldest unread value, unless it already has one."""
-    await conn.execute(_TAKE, run_id, step_id, chain_id)
+    if taken := await conn.fetchrow(_TAKE, run_id, step_id, chain_id):
+        seed = derive_seed(taken["key_seed"], step_id, taken["key"])
+        await message_seeds.reseed_steps(conn, run_id, steps, step_id, seed)
+
+
+async def put_back(conn: Connection, run: LockedRun, step_ids: Sequence[str]) -> None:
+    """List the values that these steps of an ended run have received as unread again."""
+    await conn.execute(_PUT_BACK, [*run.earlier_runs, run.id], step_ids, run.id)
+
+
+async def take_again(conn: Connection, run: LockedRun, step_ids: Sequence[str]) -> None:
+    """Reverse `put_back`, because a rerun goes on with the values of these steps."""
+    await conn.execute(_TAKE_AGAIN, run.id, run.chain_id, step_ids)
 
 
 async def count_unread(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, int]:

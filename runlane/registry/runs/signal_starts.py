@@ -20,9 +20,10 @@ from runlane.db import locks, parking, query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_histories
 from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
-from runlane.registry.runs import received_values, sent_values, start
+from runlane.registry.runs import failed_loops, message_seeds, received_values, sent_values, start
 from runlane.registry.runs.choices import add_supplier
 from runlane.registry.runs.lookups import LockedRun, lock_run
+from runlane.registry.runs.message_seeds import MessageName
 from runlane.registry.runs.reuse import lock_latest_with_key
 from runlane.registry.runs.start import KeyTaken, RunLinks, RunRequest, StartRun
 from runlane.work.model import keep_floats
@@ -40,7 +41,7 @@ _IS_OPEN: Final = (
 )
 
 _RESTARTING: Final = """
-SELECT id, step_id, key, start_request::text, sent_by FROM sent_values
+SELECT id, step_id, key, key_seed, start_request::text, sent_by FROM sent_values
 WHERE chain_id = $1 AND run_id IS NULL AND start_request IS NOT NULL ORDER BY id
 """
 # Each value starts only one chain. Otherwise a workflow that never reads it would restart for ever.
@@ -74,6 +75,8 @@ async def send_or_start(
     conn: Connection, request: RunRequest, signal: Signal, audit: AuditContext
 ) -> Delivery:
     """Send a signal to the open run with the key that `request` gives, and start that run if there is none.
+
+    If the key's latest run is a loop that has failed, the signal waits behind it. See `failed_loops`.
 
     Raises:
         Invalid: `run.key` if the run would have no key; those of `start_run` and `send_value`.
@@ -110,13 +113,15 @@ async def send_or_start(
 
 
 async def _find_holder(conn: Connection, run: StartRun, key: str) -> UUID | None:
-    """Return the open run with a key, or raise `run.key_taken` if it belongs to another workflow."""
+    """Return the open run or the failed loop with a key. Raise `run.key_taken` for another workflow's run."""
     statement = select(job_histories.c.id, job_histories.c.definition["name"].astext)
     statement = statement.filter_by(workspace_id=run.workspace_id, key=key, closed_at=None)
     holder_id: UUID | None
     holder_id, name = await query.fetch_record(conn, statement) or (None, None)
     if holder_id and name != run.definition.name:
         raise KeyTaken(holder_id, key)
+    if not holder_id and (failed := await failed_loops.find_holder(conn, run.workspace_id, key)):
+        return failed[0] if failed[1] == run.definition.name else None
     return holder_id
 
 
@@ -127,9 +132,16 @@ async def _start(conn: Connection, run: StartRun, key: str, signal: Signal, audi
         if await conn.fetchval(_IS_OPEN, run.workspace_id, key):
             raise KeyTaken(latest["id"], key)
         raise Conflict(describe_ended_key(latest["id"], key), code="step.closed")
-    run_id = (await start.start_run(conn, run)).run_id
+    name = MessageName.for_key(run.workspace_id, run.definition.name, key, signal.step_id, signal.key)
+    links = _link_to_message(await message_seeds.predict(conn, name), signal.step_id, signal.key)
+    run_id = (await start.start_run(conn, replace(run, links=links))).run_id
     await _send(conn, run, run_id, signal, audit, None)
     return Delivery(run_id, is_started=True)
+
+
+def _link_to_message(seed: UUID, step_id: str, key: str) -> RunLinks:
+    """Let a run that a message starts get the same idempotency keys whenever that message starts it."""
+    return RunLinks(key_seed=derive_seed(seed, "start", step_id, key))
 
 
 async def _send(
@@ -137,7 +149,14 @@ async def _send(
 ) -> bool:
     ref = StepIdentity(run.workspace_id, run_id, signal.step_id)
     return await received_values.send_value(
-        conn, ref, signal.value, audit, signal.snapshot, key=signal.key, start_request=restart
+        conn,
+        ref,
+        signal.value,
+        audit,
+        signal.snapshot,
+        key=signal.key,
+        start_request=restart,
+        is_for_key=True,
     )
 
 
@@ -154,8 +173,7 @@ async def restart_chain(conn: Connection, ended: LockedRun) -> str | None:
             request = await start.resolve_request(conn, _REQUEST.validate_json(rows[0]["start_request"]))
             if not request.definition.repeat:  # A deployment has changed that.
                 return "The workflow no longer repeats."
-            origin = ended.key_seed or ended.chain_id or ended.id
-            links = RunLinks(key_seed=derive_seed(origin, rows[0]["step_id"], rows[0]["key"]))
+            links = _link_to_message(rows[0]["key_seed"], rows[0]["step_id"], rows[0]["key"])
             run_id = (await start.start_run(conn, replace(request, links=links))).run_id
             await conn.execute(_MOVE, [row["id"] for row in rows], run_id)
             for sender in {row["sent_by"] for row in rows}:

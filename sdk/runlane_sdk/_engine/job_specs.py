@@ -62,9 +62,9 @@ def derive_seed(seed: UUID, *place: object) -> UUID:
     return uuid5(seed, "#" + "/".join(map(str, place)))
 
 
-def build_unread_spec(chain_id: UUID, step_id: str, message_key: str, position: int) -> dict[str, Any]:
+def build_unread_spec(seed: UUID, step_id: str, message_key: str, position: int) -> dict[str, Any]:
     """Return the spec of the job that undoes a value which its chain has not read."""
-    return {"position": position, "key": derive_key(chain_id, step_id, message_key), "is_unread": True}
+    return {"position": position, "key": derive_key(seed, step_id, message_key), "is_unread": True}
 
 
 def build_reused_spec(step_id: str, child_id: UUID) -> dict[str, Any]:

@@ -30,7 +30,10 @@ CHILD_NOT_STARTED: Final = "child_not_started"
 CHILD_UNSETTLED: Final = "child_unsettled"
 """The reasons for which the job of a child fails. No tolerance covers the last one."""
 
-_PASSED_ON_REASONS: Final = ("refused", "not_approved", "not_received", "task_failed")
+UNANSWERED: Final = ("refused", "not_approved", "not_received")
+"""The reasons for which a job fails because of what a person or a sender has said, or has not said."""
+
+_PASSED_ON_REASONS: Final = (*UNANSWERED, "task_failed")
 """If a child failed for one of these reasons, its job in the parent has the same one."""
 
 MIN_WAIT: Final = timedelta(seconds=59)

@@ -119,12 +119,20 @@ class Step:
     """Whether it is an undo that has taken over values which its chain has not read."""
     is_contested: bool = False
     """Whether it is an undo that has left a child alone, because another run has reused its result."""
+    is_unanswered: bool = False
+    """Whether it is a child step that has failed only because children were refused, or waited in vain."""
     duration_s: float | None = field(default=None, compare=False)
     """The time from its start to its end, for display. No rule depends on it."""
 
     @property
     def has_tolerated_failures(self) -> bool:
         return self.has_failed_jobs and self.status is StepStatus.COMPLETED
+
+    @property
+    def is_stopped_at_work(self) -> bool:
+        """For a failed or cancelled step, whether it had begun to do work, as opposed to waiting."""
+        has_begun = self.status is StepStatus.FAILED or self.jobs_total > 0
+        return has_begun and (self.runs_code or self.is_scan) and not self.is_unanswered
 
     @property
     def is_open(self) -> bool:

@@ -24,7 +24,7 @@ from runlane_sdk.testing._reruns import find_unsettled_child, rerun_run, settle_
 from runlane_sdk.testing._runs import TIMEOUT, InlineRun, InlineStep, Job, JobStatus, Stop
 from runlane_sdk.testing._starts import WaitingStarts, send_or_start, start_run
 from runlane_sdk.testing._stops import cancel_job, cancel_step, require_in_time, stop_run
-from runlane_sdk.testing._store import RunStore
+from runlane_sdk.testing._store import RunStore, holds_key
 from runlane_sdk.testing._waits import decide_approval, send_value, time_out_step
 from runlane_sdk.workflows import DECLARED
 
@@ -80,6 +80,7 @@ def _describe_run(run: InlineRun) -> dict[str, Any]:
         "previous_id": links.previous_id,
         "next_id": run.next and run.next.id,
         "unread_values": links.chain.count_unread() if links.chain else {},
+        "holds_key": holds_key(run),
         **asdict(run.loose_ends),
         "created_at": run.created_at,
         "closed_at": run.closed_at,
@@ -208,6 +209,9 @@ class InlineApi:
                 require_in_time(run, plan)
                 named = {"finishing": list(plan.finishing), "clean_up": list(plan.clean_up)}
                 return {"run_id": run.id, "outcome": plan.outcome.value, **named}
+            case "runs", run_id, "give-up":
+                self._runs.give_up(run := self._runs.get_run(run_id).latest)
+                return {"run_id": run.id}
             case "runs", run_id, "rerun":
                 run = self._runs.get_run(run_id)
                 request = RerunRequest(

@@ -58,6 +58,10 @@ def rerun_run(store: RunStore, run: InlineRun, request: RerunRequest, links: Run
     rerun.loose_ends = LooseEnds(list(decision.owed_undos), [], [])
     for inherited in decision.steps:
         _inherit(rerun, run.steps[inherited.step_id], inherited)
+    if decision.plan.only_undoes:
+        rerun.is_given_up = run.is_given_up
+    elif links.chain:  # Giving the loop up may have put the values back that the rerun goes on with.
+        links.chain.remove([step.message for step in rerun.steps.values() if step.message])
     if run.status != "completed" or request.failed or any(step.runs_code for step in ended.steps):
         run.successor = rerun
         run.loose_ends = NO_LOOSE_ENDS
@@ -132,6 +136,7 @@ def _inherit(rerun: InlineRun, last: InlineStep, inherited: InheritedStep) -> No
     if inherited.resumes or inherited.copied_from:
         step.unread = list(last.unread)
     if inherited.keeps_value and last.received:
+        step.message = last.message
         receive_value(rerun, step, last.received)
     if inherited.status is not StepStatus.WAITING:
         step.jobs = last.jobs

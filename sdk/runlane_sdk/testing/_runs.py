@@ -145,6 +145,8 @@ class InlineStep:
     copied_from: UUID | None = None
     resumes: Sequence[UUID] | None = None
     received: Outcome | None = None
+    message: SentValue | None = None
+    """In a chain, the message that has brought what it has `received`."""
     unread: list[SentValue] = field(default_factory=list)
     """The values that an undo has taken over from its chain."""
     opened_at: datetime | None = None
@@ -310,6 +312,7 @@ class InlineRun:
         """If it ran out of time, the sentence that says so."""
         self.is_held = False
         """Whether its next run could not start. The test has been told so, by an exception."""
+        self.is_given_up = False
         self.loose_ends = NO_LOOSE_ENDS
         self.causes: list[str] = []
         self.exception: BaseException | None = None

@@ -125,11 +125,17 @@ def send_or_start(store: RunStore, start: Mapping[str, Any], signal: Mapping[str
     if earlier := store.messages.get((key, step_id, signal["key"])):
         SentValue(step_id, signal["key"], as_stored(wrap(signal["value"])), None).require_same(earlier[0])
         return {"run_id": earlier[1].id, "is_started": False, "changed": False}
-    if holder := store.find_holder(key):
+    failed = store.find_failed_loop(key)
+    if holder := store.find_holder(key) or (failed if failed and failed.name == definition.name else None):
         if holder.name != definition.name:
             raise KeyTaken(holder, key)
         is_new = send_value(
-            store, holder, holder.get_step(step_id), signal, None if definition.reuse else start
+            store,
+            holder,
+            holder.get_step(step_id),
+            signal,
+            None if definition.reuse else start,
+            is_for_key=True,
         )
         return {"run_id": holder.id, "is_started": False, "changed": is_new}
     if definition.reuse and (ended := store.find_by_key(definition.name, key)):

@@ -7,6 +7,7 @@ from typing import Any, Protocol
 from uuid import UUID, uuid4
 
 from runlane_sdk._engine.definitions.model import Definition
+from runlane_sdk._engine.failed_loops import has_broken_off, list_unused_values, refuse_give_up
 from runlane_sdk._engine.input_types import InputValidation
 from runlane_sdk._engine.refusals import build_conflict
 from runlane_sdk._engine.run_keys import INPUT_DIFFERS, describe_other_input, digest_input
@@ -14,6 +15,7 @@ from runlane_sdk._engine.step_graph import LooseEnds
 from runlane_sdk.errors import ApiError
 from runlane_sdk.testing._chains import InlineChain, SentValue
 from runlane_sdk.testing._runs import InlineRun, Program, RunLinks
+from runlane_sdk.testing._states import load_state
 from runlane_sdk.workflows import DECLARED
 
 
@@ -32,6 +34,13 @@ class KeyTaken(ApiError):
     def __init__(self, holder: InlineRun, key: str | None) -> None:
         super().__init__(f"The open run '{holder.id}' has the key {key!r}.", status=409, code="run.key_taken")
         self.holder = holder
+
+
+def holds_key(run: InlineRun) -> bool:
+    """Return whether signals for a run's key queue behind it."""
+    if not (run.key and run.closed_at) or run.is_given_up or run.links.parent or run.successor:
+        return False
+    return run.status == "failed" and has_broken_off(load_state(run, run.closed_at))
 
 
 class RunStore:
@@ -63,6 +72,19 @@ class RunStore:
         """Return the open run with a key."""
         return next((run for run in self.open_runs if run.key == key), None) if key else None
 
+    def find_failed_loop(self, key: str | None) -> InlineRun | None:
+        latest = next((run for run in reversed(self.runs.values()) if run.key == key), None) if key else None
+        return latest if latest and holds_key(latest) else None
+
+    def give_up(self, run: InlineRun) -> None:
+        if run.is_given_up and run.status == "failed":
+            return
+        if not (run.links.chain and holds_key(run)):
+            raise refuse_give_up(run.id)
+        run.is_given_up = True
+        unused = (run.steps[each].message for each in list_unused_values(load_state(run, self.world.now)))
+        run.links.chain.unread[:0] = filter(None, unused)
+
     def require_free_key(self, key: str | None) -> None:
         if holder := self.find_holder(key):
             raise KeyTaken(holder, key)
@@ -75,6 +97,8 @@ class RunStore:
         self, program: Program, key: str | None, links: RunLinks, validation: InputValidation
     ) -> InlineRun:
         self.require_free_key(key)
+        if (failed := self.find_failed_loop(key)) and failed.links.chain is not links.chain:
+            self.give_up(failed)
         # The rules compare IDs to tell which of two runs is older.
         run_id = UUID(int=(len(self.runs) + 1) << 96 | uuid4().int >> 32)
         run = InlineRun(run_id, program, key, links, validation, self.world.now)

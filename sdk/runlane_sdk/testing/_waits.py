@@ -31,6 +31,7 @@ def check_timer(world: World, run: InlineRun, step: InlineStep) -> None:
     """Start the clock of a running step, and end its job if it has a value or its time has already passed."""
     chain = run.links.chain
     if chain and step.uses(WorkflowTool.RECEIVE) and (sent := chain.take_value(step.id)):
+        step.message = sent
         receive_value(run, step, Outcome(value=sent.value, snapshot=sent.snapshot))
         return
     for job in step.list_jobs(JobStatus.PENDING):
@@ -117,6 +118,8 @@ def send_value(
     step: InlineStep,
     body: Mapping[str, Any],
     start_request: Mapping[str, Any] | None = None,
+    *,
+    is_for_key: bool = False,
 ) -> bool:
     """Give a `receive` step the value in a request, or queue it in a chain. Return False for a repetition."""
     value = body["value"]
@@ -129,19 +132,23 @@ def send_value(
     value = store(wrap(value))
     sent = SentValue(step.id, body.get("key") or "", value, snapshot, start_request)
     is_new = (
-        _queue_value(runs, run, run.links.chain, sent) if run.links.chain else _give_value(run, step, sent)
+        _queue_value(runs, run, run.links.chain, sent, is_for_key=is_for_key)
+        if run.links.chain
+        else _give_value(run, step, sent)
     )
     if is_new and run.key and sent.key:
         runs.messages[run.key, step.id, sent.key] = (sent, run)
     return is_new
 
 
-def _queue_value(runs: RunStore, run: InlineRun, chain: InlineChain, sent: SentValue) -> bool:
+def _queue_value(
+    runs: RunStore, run: InlineRun, chain: InlineChain, sent: SentValue, *, is_for_key: bool
+) -> bool:
     if not sent.key:
         raise ApiError(KEY_REQUIRED, status=422, code="step.key")
     if chain.has_message(sent):
         return False
-    if not run.is_open:
+    if not (run.is_open or is_for_key):
         raise build_conflict("The workflow has stopped repeating, so the value was not kept.", "step.closed")
     require_reader(load_state(run, runs.world.now), sent.step_id, restarts=bool(sent.start_request))
     chain.add_value(sent)

@@ -71,7 +71,7 @@ _COLUMNS: Final = """
 SELECT c.relname, string_agg(quote_ident(attname), ', ') FROM pg_class c
 JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
 WHERE c.relkind = 'r' AND c.relnamespace = 'public'::regnamespace AND pg_relation_size(c.oid) > 0
-  AND c.relname ~ '^(job|run_|work_(items|attempts)|sent_values|commands|pending_|schedule_firings|outbox)'
+  AND c.relname ~ '^(job|run_|work_(items|attempts)|sent_|message_|commands|pending_|schedule_f|outbox)'
 GROUP BY 1
 """
 

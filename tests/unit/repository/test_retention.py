@@ -72,6 +72,7 @@ KEPT_BECAUSE = {
     "A worker of a forgotten release would deploy it again.": "workspace_releases release_tasks",
     "A stopping process deletes its row, and an operator that of a lost one.": "process_heartbeats",
     "A trigger deletes them when their step ends.": "step_hosts",
+    "A message key that is accepted again must give new idempotency keys.": "message_counts",
     "They have one row for each upgrade.": "upgrades",
     "They name the archived objects.": "audit_archives",
 }

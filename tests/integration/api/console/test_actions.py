@@ -234,12 +234,14 @@ NEED_STEPS: Final = {
     "/workflows/{definition_id:uuid}/start",
     "/runs/{run_id:uuid}/rerun-failed",
     "/runs/{run_id:uuid}/edit",
+    "/runs/{run_id:uuid}/give-up",
     *(
         f"/runs/{{run_id:uuid}}/steps/{{step_id}}/{verb}"
         for verb in ("approve", "refuse", "cancel", "settle", "record", "undo", "retry", "discard")
     ),
 }
-"""Covered by `test_run_steps.py`, `test_run_questions.py`, `test_time.py` and `test_pivots.py`."""
+"""Covered by `test_run_steps.py`, `test_run_questions.py`, `test_time.py`, `test_pivots.py` and
+`test_failed_loops.py`."""
 
 
 @pytest.mark.slow
