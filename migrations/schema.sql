@@ -1364,6 +1364,7 @@ CREATE TABLE job_histories (
     stop_request jsonb,
     message_seed uuid,
     is_given_up boolean DEFAULT false NOT NULL,
+    concurrency_per text,
     CONSTRAINT job_histories_check CHECK (((status = ANY (ARRAY['completed'::text, 'failed'::text, 'cancelled'::text])) = (closed_at IS NOT NULL))),
     CONSTRAINT job_histories_hops_check CHECK (((hops >= 0) AND (hops <= 8))),
     CONSTRAINT job_histories_max_age_days_check CHECK ((max_age_days > 0)),
@@ -1392,6 +1393,7 @@ CREATE INDEX job_histories_chain ON job_histories USING btree (chain_id, id) WHE
 CREATE INDEX job_histories_children ON job_histories USING btree (parent_id, parent_job_id, id) WHERE (parent_id IS NOT NULL);
 CREATE INDEX job_histories_closed ON job_histories USING btree (workspace_id, closed_at) WHERE (closed_at IS NOT NULL);
 CREATE UNIQUE INDEX job_histories_key ON job_histories USING btree (workspace_id, key) WHERE ((key IS NOT NULL) AND (closed_at IS NULL));
+CREATE INDEX job_histories_limited ON job_histories USING btree (definition_id, concurrency_per) WHERE ((concurrency_key IS NOT NULL) AND (closed_at IS NULL));
 CREATE INDEX job_histories_list ON job_histories USING btree (workspace_id, created_at DESC, id DESC);
 CREATE INDEX job_histories_open ON job_histories USING btree (created_at) WHERE (closed_at IS NULL);
 CREATE INDEX job_histories_open_by_workspace ON job_histories USING btree (workspace_id) WHERE (closed_at IS NULL);
@@ -4543,6 +4545,7 @@ CREATE TABLE work_items (
     snoozed_since timestamp with time zone,
     release text,
     arguments_hash bytea,
+    stopping_until timestamp with time zone,
     CONSTRAINT work_items_aged_check CHECK ((aged >= 0)),
     CONSTRAINT work_items_attempt_check CHECK ((attempt >= 0)),
     CONSTRAINT work_items_body_hash_check CHECK ((length(body_hash) = 32)),
@@ -4565,7 +4568,8 @@ END),
     CONSTRAINT work_items_lane_check CHECK (((length(lane) >= 1) AND (length(lane) <= 100))),
     CONSTRAINT work_items_losses_check CHECK ((losses >= 0)),
     CONSTRAINT work_items_open_deps_check CHECK ((open_deps >= 0)),
-    CONSTRAINT work_items_status_check CHECK ((status = ANY (ARRAY['pending'::text, 'runnable'::text, 'running'::text, 'done'::text, 'failed'::text, 'cancelled'::text])))
+    CONSTRAINT work_items_status_check CHECK ((status = ANY (ARRAY['pending'::text, 'runnable'::text, 'running'::text, 'done'::text, 'failed'::text, 'cancelled'::text]))),
+    CONSTRAINT work_items_stopping_until_check CHECK (((stopping_until >= '2000-01-01 00:00:00+00'::timestamp with time zone) AND (stopping_until <= '9001-01-01 00:00:00+00'::timestamp with time zone)))
 )
 WITH (autovacuum_vacuum_threshold='5000', autovacuum_analyze_scale_factor='0.02', autovacuum_vacuum_scale_factor='0', vacuum_index_cleanup='on');
 
@@ -4585,6 +4589,7 @@ COMMENT ON COLUMN work_items.aged IS 'Priority gained through ageing.';
 COMMENT ON COLUMN work_items.predecessor_id IS 'Previous holder of the key, which must end before this item starts.';
 COMMENT ON COLUMN work_items.is_unrepeatable IS 'An attempt that may run at most once has started.';
 COMMENT ON COLUMN work_items.arguments_hash IS 'A repeated call may match this instead of `body_hash`.';
+COMMENT ON COLUMN work_items.stopping_until IS 'Until then, a cancelled attempt may still be running.';
 ALTER TABLE ONLY work_items
     ADD CONSTRAINT work_items_pkey PRIMARY KEY (workspace_id, id);
 CREATE INDEX work_items_archival ON work_items USING btree (id, ended_at) WHERE ((ended_at IS NOT NULL) AND (archived_at IS NULL));
@@ -4596,6 +4601,7 @@ CREATE INDEX work_items_list ON work_items USING btree (workspace_id, status, id
 CREATE INDEX work_items_lost ON work_items USING btree (losses) WHERE ((losses > 0) AND (ended_at IS NULL));
 CREATE INDEX work_items_order ON work_items USING btree (limit_key, workspace_id, kind, id) WHERE ((limit_key IS NOT NULL) AND (ended_at IS NULL));
 CREATE INDEX work_items_runnable ON work_items USING btree (lane, workspace_id, priority DESC, run_after, id) WHERE ((ended_at IS NULL) AND (lease_expires_at IS NULL) AND (open_deps = 0));
+CREATE INDEX work_items_stopping ON work_items USING btree (stopping_until) WHERE (stopping_until IS NOT NULL);
 CREATE INDEX work_items_unseen ON work_items USING btree (id) WHERE ((label ~~ 'run/%'::text) AND (sign(((((((2 * attempt) - ((lease_expires_at IS NOT NULL))::integer) + failures) + ((ended_at IS NOT NULL))::integer) - seen_version))::double precision) = (1)::double precision));
 CREATE TRIGGER refuse_worker AFTER UPDATE OF status, ended_at, lease_expires_at ON work_items FOR EACH ROW WHEN (((old.ended_at IS NOT NULL) AND (((new.status IS DISTINCT FROM old.status) OR (new.ended_at IS DISTINCT FROM old.ended_at)) OR (new.lease_expires_at IS DISTINCT FROM NULL::timestamp with time zone)) AND starts_with((SESSION_USER)::text, 'runlane_worker_'::text))) EXECUTE FUNCTION runlane_refuse_worker();
 ALTER TABLE ONLY work_items
@@ -4653,6 +4659,7 @@ GRANT UPDATE(snoozed_attempt) ON TABLE work_items TO runlane_worker;
 GRANT UPDATE(snoozed_since) ON TABLE work_items TO runlane_worker;
 GRANT UPDATE(release) ON TABLE work_items TO runlane_worker;
 GRANT UPDATE(arguments_hash) ON TABLE work_items TO runlane_worker;
+GRANT UPDATE(stopping_until) ON TABLE work_items TO runlane_worker;
 
 -- work_kinds
 

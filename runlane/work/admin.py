@@ -23,7 +23,7 @@ from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.leases import expire_leases
 from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.queries import IS_STALLED
-from runlane.work.states import WorkStatus, WorkVerb, allows_sql, is_snoozed_sql, is_step_item_sql
+from runlane.work.states import GRACE, WorkStatus, WorkVerb, allows_sql, is_snoozed_sql, is_step_item_sql
 
 CHUNK_SIZE: Final = 1_000
 """Maximum number of items changed in one transaction."""
@@ -43,7 +43,7 @@ WITH chosen AS MATERIALIZED (
 ), moved AS (
   UPDATE work_items w
   SET status = '{WorkStatus.CANCELLED}', ended_at = clock_timestamp(), lease_expires_at = NULL,
-      reason = $reason
+      reason = $reason, stopping_until = w.lease_expires_at + $grace::interval
   FROM chosen c WHERE w.workspace_id = c.workspace_id AND w.id = c.id
   RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.epoch, w.label, old.status AS before
 )
@@ -79,14 +79,15 @@ async def cancel_items(
     """Cancel up to `CHUNK_SIZE` unfinished work items that match `selector`, and return their ids.
 
     Call this repeatedly until the result is empty. If a cancelled item is running, its worker is told to stop
-    it, and the item's result is rejected. Items that depend on a cancelled item stay pending.
+    it, and the item's result is rejected. It counts toward limits until `leases.confirm_stops`, or until its
+    lease would have been recovered. Items that depend on a cancelled item stay pending.
     `is_audited` is False where this is part of an action that has its own audit event.
 
     Raises:
         Invalid: `filter.empty` if the filter has no condition.
     """
     rows = await query.fetch_records(
-        conn, _CANCEL, **_selector_args(workspace_id, selector), reason=audit.clean_reason
+        conn, _CANCEL, **_selector_args(workspace_id, selector), reason=audit.clean_reason, grace=GRACE
     )
     if not rows:
         return []

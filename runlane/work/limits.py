@@ -16,11 +16,12 @@ from runlane.db.connection import Connection
 from runlane.work.kinds import AnyKind
 from runlane.work.model import ClaimRef, WorkClaimRequest
 from runlane.work.registry import merge_limits, parse_rate
-from runlane.work.states import running_sql
+from runlane.work.states import is_stopping_sql, running_sql
 from runlane_sdk.kinds import Limit
 
 # `free` is the number of items that a group may still start. A worker finds the running items of kinds that
-# it has not loaded by their `held_limits`. Indexes: work_items_leases, work_starts_expiry.
+# it has not loaded by their `held_limits`. Indexes: work_items_leases, work_items_stopping,
+# work_starts_expiry.
 USAGE: Final = f"""
 rules AS MATERIALIZED (
   SELECT * FROM jsonb_to_recordset($rules::jsonb)
@@ -32,8 +33,11 @@ rules AS MATERIALIZED (
     min(u.expires_at) AS expires_at,
     least(r.concurrency - count(*) + count(u.expires_at), r.rate - count(u.expires_at)) AS free
   FROM rules r, LATERAL (
-    SELECT workspace_id, limit_key, NULL AS expires_at FROM work_items w
+    SELECT workspace_id, limit_key, NULL::timestamptz AS expires_at FROM work_items w
     WHERE {running_sql("w")} AND (w.kind = ANY(r.kinds) OR r.name = ANY(w.held_limits))
+    UNION ALL
+    SELECT workspace_id, limit_key, NULL FROM work_items w
+    WHERE {is_stopping_sql("w")} AND (w.kind = ANY(r.kinds) OR r.name = ANY(w.held_limits))
     UNION ALL
     SELECT workspace_id, limit_key, expires_at FROM work_starts s
     WHERE s.limit_name = r.name AND s.expires_at > statement_timestamp()

@@ -153,6 +153,11 @@ def runnable_sql(item: str) -> str:
     return f"{item}.ended_at IS NULL AND {item}.lease_expires_at IS NULL AND {item}.open_deps = 0"
 
 
+def is_stopping_sql(item: str) -> str:
+    """Build the condition that a cancelled attempt may still be running, so that it keeps its places."""
+    return f"{item}.stopping_until > statement_timestamp()"
+
+
 def running_sql(item: str) -> str:
     """Build the condition of the partial index work_items_leases."""
     return f"{item}.lease_expires_at IS NOT NULL"

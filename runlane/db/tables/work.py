@@ -45,6 +45,7 @@ work_items = table(
     required("losses", sa.Integer, default="0"),  # Consecutive claims whose worker never reported back.
     required("epoch", sa.Integer, default="0"),  # Number of manual retries.
     nullable("lease_token", sa.Uuid),  # Token of the last claim, unless that claim was voided.
+    nullable("stopping_until", Timestamp),  # Until then, a cancelled attempt may still be running.
     nullable("lease_expires_at", Timestamp),
     nullable("worker", sa.Text),  # Worker incarnation that claimed it last.
     nullable("reason", sa.Text),  # Why it failed or was cancelled.
@@ -68,6 +69,7 @@ work_items = table(
     sa.PrimaryKeyConstraint("workspace_id", "id"),
     index("work_items_unseen", "id", where=IS_UNSEEN),
     index("work_items_key", "workspace_id, key", where="key IS NOT NULL", unique=True),
+    index("work_items_stopping", "stopping_until", where="stopping_until IS NOT NULL"),
     index("work_items_label", "workspace_id, label, id", where="label IS NOT NULL"),
     index("work_items_list", "workspace_id, status, id"),
     index("work_items_archival", "id, ended_at", where="ended_at IS NOT NULL AND archived_at IS NULL"),

@@ -28,6 +28,7 @@ from runlane.registry.lifecycle import run_links
 from runlane.registry.lifecycle.guards import LIVE_JOB
 from runlane.registry.lifecycle.states import RUNS
 from runlane.registry.runs import approvals
+from runlane.registry.runs.concurrency import CURRENT_DEFINITION
 from runlane.registry.runs.lookups import LockedRun, lock_run
 from runlane.registry.runs.reuse import find_compensation, has_other_input, lock_latest_with_key
 from runlane.registry.runs.start import KeyTaken
@@ -81,8 +82,10 @@ WITH RECURSIVE waits (id, other_id, places) AS (
     UNION ALL
     SELECT awaited_run_id, NULL FROM jobs WHERE run_id = h.id AND {_IS_WAITING}
     UNION ALL
-    SELECT id, (h.definition -> 'concurrency')::int FROM job_histories
-    WHERE h.is_queued AND (workspace_id, concurrency_key) = (h.workspace_id, h.concurrency_key)
+    SELECT id, (current ->> 'concurrency')::int
+    FROM job_histories, (SELECT {CURRENT_DEFINITION}) AS version (current)
+    WHERE h.is_queued AND current ? 'concurrency'
+      AND (workspace_id, concurrency_key) = (h.workspace_id, h.concurrency_key)
       AND closed_at IS NULL AND NOT is_queued) later
 )
 SELECT id AS run_id, other_id, places FROM waits WHERE id IS NOT NULL

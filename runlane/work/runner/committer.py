@@ -21,6 +21,7 @@ from runlane.work.chains import Chain
 from runlane.work.completion import complete_items, enqueue_follow_ups
 from runlane.work.functions import CommitContext, WorkerFunctions
 from runlane.work.kinds import AnyKind
+from runlane.work.leases import confirm_stops
 from runlane.work.logs import record_logs
 from runlane.work.model import ClaimedItem, ReportResult
 from runlane.work.registry import load_kinds
@@ -100,6 +101,7 @@ class Committer:
         await record_logs(conn, [(success.ref, item.log)])
         if result.rejection or result.is_repeat:
             await record_usage(conn, [success])
+            await confirm_stops(conn, [success.ref])
             return result
         context = CommitContext(conn, success.ref.workspace_id, success.ref.id, AttemptEffects())
         for name, writes in groupby(message.writes, key=lambda write: write.name):

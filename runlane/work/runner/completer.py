@@ -19,7 +19,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_data_error, is_timeout, is_transient
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
-from runlane.work.leases import BATCH_LOCK_TIMEOUT, LIMIT_LOCK_WAIT
+from runlane.work.leases import BATCH_LOCK_TIMEOUT, LIMIT_LOCK_WAIT, confirm_stops
 from runlane.work.logs import record_logs
 from runlane.work.model import AttemptFailure, AttemptReport, AttemptSuccess, AttemptUsage, ReportOutcome
 from runlane.work.runner.in_flight import InFlightItem, unwritable_result
@@ -168,12 +168,13 @@ async def _write_reports(conn: Connection, reports: Sequence[AttemptReport]) -> 
         await conn.execute(LIMIT_LOCK_WAIT)
     if isinstance(reports[0], AttemptUsage):
         await record_usage(conn, reports)
+        await confirm_stops(conn, [each.ref for each in reports])
         return ["stopped"] * len(reports)
     results = [
         *await complete_items(conn, successes, lock_timeout=BATCH_LOCK_TIMEOUT),
         *await fail_attempts(conn, [each for each in reports if isinstance(each, AttemptFailure)]),
     ]
-    await record_usage(
-        conn, [each for each, result in zip(reports, results, strict=True) if result.rejection]
-    )
+    rejected = [each for each, result in zip(reports, results, strict=True) if result.rejection]
+    await record_usage(conn, rejected)
+    await confirm_stops(conn, [each.ref for each in rejected])
     return [result.rejection or result.outcome for result in results]

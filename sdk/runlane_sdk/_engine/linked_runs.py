@@ -42,6 +42,8 @@ MIN_WAIT: Final = timedelta(seconds=59)
 MAX_UNREAD_VALUES: Final = 1_000
 """The number of values that can wait for one `receive` step of a chain."""
 
+AWAITING_KEY: Final = "Waiting for a cancelled step of the previous run with this key to stop"
+
 CHAIN_TIMED_OUT: Final = "The repeating child workflow timed out between two iterations."
 
 KEY_REQUIRED: Final = (
@@ -192,18 +194,21 @@ def count_burst(burst_length: int, *, has_waited: bool) -> int:
     return 1 if has_waited else burst_length + 1
 
 
-def has_turn(concurrency: int, *, begun: int, is_oldest: bool) -> bool:
+def has_turn(concurrency: int | None, *, begun: int, is_oldest: bool) -> bool:
     """Return whether a queued run may begin.
 
     Args:
-        begun: The number of open runs with its concurrency key that have left the queue.
+        concurrency: The limit of its workflow's current version, which may have none.
+        begun: The number of runs with its concurrency key that have a place.
         is_oldest: Whether no older run with that key is queued.
     """
-    return is_oldest and begun < concurrency
+    return is_oldest and (concurrency is None or begun < concurrency)
 
 
 def describe_turn(concurrency: object, per: object) -> str:
     limit = f"concurrency={concurrency}" + (f", per={per}" if per else "")
+    if concurrency is None:
+        return "Waiting for earlier runs to begin"
     return f"Waiting for earlier runs to end, because the workflow has {limit}"
 
 

@@ -16,6 +16,8 @@ from runlane_sdk._values.codec import Codec
 
 INPUT_DIFFERS: Final = "run.input_differs"
 
+_MAX_SPELLED_DIGITS: Final = 30
+
 _UUID: Final = Codec[UUID](UUID)
 _DATE: Final = Codec[date](date)
 _TIME: Final = Codec[datetime](datetime)
@@ -28,6 +30,23 @@ def format_run_key(name: str, input_schema: Mapping[str, Any] | None, field: str
     """
     rules = (input_schema or {}).get("properties", {}).get(field)
     return f"{name}/{_apply_format(value, rules)}"
+
+
+def spell_field(schema: Mapping[str, Any], values: Mapping[str, object], path: str) -> str:
+    """Return a text that is equal for inputs whose field, such as `customer.id`, means the same."""
+    models = schema.get("$defs", {})
+    value: object = values
+    field: Any = schema
+    for part in path.split("."):
+        field = resolve_schema(field, models).get("properties", {}).get(part)
+        default = field.get("default") if isinstance(field, dict) else None
+        value = value.get(part, default) if isinstance(value, Mapping) else None
+    if isinstance(value, Mapping | list):
+        return json.dumps(_normalize(value, field, models), sort_keys=True)
+    kind, _, text = str(_normalize(value, field, models)).partition(" ")
+    if kind == "number" and abs(Decimal(text).adjusted()) < _MAX_SPELLED_DIGITS:
+        return f"{Decimal(text):f}"
+    return text or (value if isinstance(value, str) else json.dumps(value))
 
 
 def _apply_format(value: object, rules: object) -> object:

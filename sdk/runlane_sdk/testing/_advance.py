@@ -47,9 +47,13 @@ def advance_run(store: RunStore, run: InlineRun) -> None:
 def _take_turn(store: RunStore, run: InlineRun) -> None:
     if not run.is_queued:
         return
+    current = store.definitions.get(run.name, run.program.definition)
+    for each in store.open_runs:
+        if each.name == run.name and each.concurrency_key and current.concurrency:
+            each.concurrency_key = current.build_concurrency_key(each.validated_input)
     rivals = store.list_rivals(run)
     queued = [each for each in rivals if each.is_queued]
-    concurrency = run.program.definition.concurrency or 0
+    concurrency = current.concurrency
     if not load_state(run, store.world.now).needs_turn:
         run.concurrency_key = None
     elif not linked_runs.has_turn(concurrency, begun=len(rivals) - len(queued), is_oldest=queued[0] is run):

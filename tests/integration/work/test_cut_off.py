@@ -58,6 +58,7 @@ def list_pids(runner: RunnerHarness) -> list[int]:
         ({"concurrency": 1}, {}),
         ({"limits": (Limit(name="bank", concurrency=2),)}, {}),
         ({}, {"is_compensable": True}),
+        ({}, {"is_limited": True}),
     ],
 )
 async def test_exclusive_attempt_is_killed_and_a_plain_one_keeps_its_result(
@@ -116,3 +117,33 @@ async def test_success_after_a_takeover_is_noted_and_discarded(work_runner: Runn
     noted = "SELECT array_agg(succeeded_late_at IS NOT NULL ORDER BY attempt) FROM work_attempts"
     assert await work_runner.pool.fetchval(noted) == [True, False]
     assert (await work_runner.details(item))["result"] == "current"
+
+
+@pytest.mark.parametrize("script", ["block", "hang"])
+async def test_cancelled_attempt_keeps_its_place_until_its_worker_has_stopped_it(
+    work_runner: RunnerHarness, remote: RunnerHarness, link: Link, script: str
+) -> None:
+    patient = limit(replace(remote, lease=timedelta(hours=1)), concurrency=1)
+    async with (
+        patient.executor(stop_grace=STOP_GRACE) as first,
+        limit(work_runner, concurrency=1).executor() as second,
+    ):
+        cancelled = await work_runner.enqueue(script)
+        await first.claim("general")
+        await work_runner.wait_for_log("begin")
+        following = await work_runner.enqueue("block")
+        link.cut()
+
+        await work_runner.queue.cancel(cancelled)
+
+        await second.claim("general")
+        assert (await work_runner.queue.row(following))["attempt"] == 0
+        link.restore()
+
+        async def is_claimed() -> bool:
+            await second.claim("general")
+            return bool((await work_runner.queue.row(following))["attempt"])
+
+        await until(is_claimed)
+        work_runner.gate.touch()
+        await work_runner.wait_for_status(following, "done")

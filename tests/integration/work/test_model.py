@@ -243,6 +243,13 @@ class WorkQueue(RuleBasedStateMachine):
         cancelled = self.run(self.owning_queue(item_id).cancel(item_id))
         assert cancelled == ([item_id] if self.model.cancel(item_id) else [])
 
+    @precondition(lambda self: any(each.is_stopping for each in self.model.items.values()))
+    @rule(pick=PICK)
+    def confirm_stop(self, pick: int) -> None:
+        issued = self.picked(pick)
+        self.run(self.queues[0].confirm_stop(issued.ref))
+        self.model.confirm_stop(issued)
+
     @precondition(lambda self: self.model.items)
     @rule(pick=PICK)
     def retry(self, pick: int) -> None:

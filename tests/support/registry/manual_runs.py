@@ -11,7 +11,7 @@ from runlane.db.connection import Connection
 from runlane.maintenance import compaction
 from runlane.registry.jobs.task_jobs import STOP_WAIT_S
 from runlane.registry.lifecycle.states import StepStatus
-from runlane.registry.runs import child_keys, service, task_functions
+from runlane.registry.runs import child_keys, concurrency, service, task_functions
 from runlane.registry.runs.advance import AdvanceRequest, AdvanceResult, Deadline
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext, WorkerFunctions
@@ -28,13 +28,15 @@ _IS_NUDGED = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
 _HAS_NUDGE = "SELECT bool_or(nudged_at IS NOT NULL) FROM job_histories WHERE id = ANY ($1)"
 _LINKED_RUNS = """
 SELECT id FROM job_histories
-WHERE closed_at IS NULL AND (num_nonnulls(parent_id, chain_id, concurrency_key) > 0 OR id = ANY ($1))
+WHERE closed_at IS NULL
+  AND (num_nonnulls(parent_id, chain_id, concurrency_key) > 0 OR is_queued OR id = ANY ($1))
 ORDER BY id
 """
 _IS_BLOCKING = """
 SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid)))
 """
 _AGE_CANCELLED_JOBS = "UPDATE jobs SET completed_at = now() - interval '1 min' WHERE status = 'cancelled'"
+_STOP_ATTEMPTS = "UPDATE work_items SET stopping_until = NULL WHERE stopping_until IS NOT NULL"
 _DUE_STEPS = "SELECT step_id FROM jobs WHERE run_id = $1 AND due_at <= now() AND completed_at IS NULL"
 
 
@@ -64,6 +66,8 @@ class Flow:
         self.id = ""
         self.others: list[str] = []
         """Further runs to advance."""
+        self.stops_at_once = True
+        """Whether the worker confirms at once that a cancelled attempt has stopped."""
         self._views: dict[UUID, AdvanceResult] = {}
         """What the workflow of each run saw when it was last awake."""
 
@@ -116,6 +120,7 @@ class Flow:
         run_id = UUID(self.id)
         await self._let_tasks_stop(conn)
         while True:
+            await concurrency.nudge_due_runs(conn)
             linked = [row["id"] for row in await conn.fetch(_LINKED_RUNS, self.others) if row["id"] != run_id]
             woken = [await self._wake(conn, each) for each in (run_id, *linked)]
             if not (
@@ -130,6 +135,8 @@ class Flow:
     async def _let_tasks_stop(self, conn: Connection) -> bool:
         """Give cancelled tasks their time to stop, and return whether a parent's timer has then fired."""
         await conn.execute(_AGE_CANCELLED_JOBS)
+        if self.stops_at_once:
+            await conn.execute(_STOP_ATTEMPTS)
         waiting = list(filter(_awaits_stop, self._views.values()))
         for view in waiting:
             view.deadlines = [Deadline("Its children have stopped", 0)]

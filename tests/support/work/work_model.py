@@ -32,6 +32,7 @@ class ModelItem:
     is_stale: bool = False
     is_recoverable: bool = False
     is_archived: bool = False
+    is_stopping: bool = False
 
     @property
     def queue_key(self) -> str:
@@ -149,6 +150,7 @@ class QueueModel:
                 and (not is_keyed or other.item.limit_key == item.item.limit_key)
             }
             running = sum(other.id in group for other in self.with_status("running"))
+            running += sum(self.items[other].is_stopping for other in group)
             starts = sum(each.ref.id in group for each in self.issued[self.expired_starts :])
             is_full = limit.concurrency is not None and running >= limit.concurrency
             return not is_full and (limit.rate is None or starts < int(limit.rate.split("/")[0]))
@@ -244,8 +246,13 @@ class QueueModel:
         item = self.items[item_id]
         is_live = item.status in {"pending", "runnable", "running"}
         if is_live:
+            item.is_stopping = item.status == "running" and not item.is_recoverable
             item.status = "cancelled"
         return is_live
+
+    def confirm_stop(self, issued: IssuedClaim) -> None:
+        item = self.items[issued.ref.id]
+        item.is_stopping &= item.token != issued.ref.token
 
     def retry(self, item_id: UUID) -> bool:
         item = self.items[item_id]

@@ -13,7 +13,7 @@ from runlane.work.claims import claim_items
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.enqueue import enqueue
-from runlane.work.leases import release_leases, renew_leases
+from runlane.work.leases import confirm_stops, release_leases, renew_leases
 from runlane.work.model import (
     AttemptFailure,
     AttemptSuccess,
@@ -107,6 +107,10 @@ class QueueHarness:
     async def cancel(self, *ids: UUID) -> list[UUID]:
         async with self.pool.acquire() as conn, conn.transaction():
             return await cancel_items(conn, self.workspace_id, ItemSelector(ids=ids), AuditContext())
+
+    async def confirm_stop(self, ref: ClaimRef) -> None:
+        async with self.pool.acquire() as conn:
+            await confirm_stops(conn, [ref])
 
     async def retry(self, item_id: UUID) -> None:
         async with self.pool.acquire() as conn, conn.transaction():

@@ -1,7 +1,6 @@
 """A validated definition, and the input and key that it gives a run."""
 
 import hashlib
-import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Final, cast
@@ -18,7 +17,7 @@ from runlane_sdk._engine.definitions.inputs import (
     validate_input,
 )
 from runlane_sdk._engine.definitions.triggers import Trigger
-from runlane_sdk._engine.run_keys import format_run_key
+from runlane_sdk._engine.run_keys import format_run_key, spell_field
 from runlane_sdk._engine.step_graph import (
     INVENTORY_SUBJECTS,
     TASK_PREFIX,
@@ -255,11 +254,7 @@ class Definition:
         """Return the name of the queue that a run with this input joins, or None without `concurrency`."""
         if not (self.concurrency and self.per):
             return self.name if self.concurrency else None
-        value: object = values
-        for part in self.per.split("."):
-            value = value.get(part) if isinstance(value, Mapping) else None
-        text = value if isinstance(value, str) else json.dumps(value, sort_keys=True)
-        spelled = format_run_key(self.name, self.input_schema, self.per, text)
+        spelled = f"{self.name}/{spell_field(self.declared_input or {}, values, self.per)}"
         return f"{self.name}/{hashlib.blake2s(spelled.encode(), digest_size=16).hexdigest()}"
 
     def upstream(self, step_id: str) -> set[str]:

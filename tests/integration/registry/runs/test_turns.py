@@ -1,0 +1,174 @@
+"""Runs do not overlap under a limit or a key, and queued runs obey the current limit."""
+
+from dataclasses import replace
+from uuid import UUID
+
+import pytest
+
+from runlane.registry.definitions.model import parse_definition
+from runlane.work.leases import confirm_stops
+from tests.support.registry.manual_runs import Flow
+from tests.support.registry.shops import call
+from tests.support.registry.task_steps import echo
+
+pytestmark = pytest.mark.integration
+
+WORK = {"work": echo()}
+GUARDS = {"limit": {"concurrency": 1}, "key": {"key": "ada"}}
+_END_LEASES = "UPDATE work_items SET stopping_until = now() WHERE stopping_until IS NOT NULL"
+
+
+async def cancel_at_work(flow, jobs, **fields):
+    """Cancel a run whose worker has yet to stop its step, and return that step's item."""
+    flow.stops_at_once = False
+    await flow.save("helper", WORK)
+    await flow.save("export", jobs, **fields)
+    await flow.start_saved("export")
+    (item,) = await flow.claim()
+    (await flow.post("cancel")).raise_for_status()
+    assert await flow.state() == ("cancelled", [])
+    return item
+
+
+@pytest.mark.parametrize("guard", GUARDS)
+@pytest.mark.parametrize("jobs", [WORK, {"work": call("helper")}], ids=["step", "child"])
+@pytest.mark.parametrize("ending", ["stopped", "lease over"])
+async def test_next_run_waits_until_a_cancelled_attempt_has_ended(flow, guard, jobs, ending):
+    item = await cancel_at_work(flow, jobs, **GUARDS[guard])
+    assert ("is_limited" in item.provenance) == (guard == "limit")
+
+    await flow.start_saved("export")
+
+    assert (await flow.claim(), await flow.state()) == ([], ("accepted", []))
+    assert "Waiting for" in (await flow.runs.get(flow.id))["status_text"]
+    async with flow.runs.api.pool.acquire() as conn:
+        await (confirm_stops(conn, [item.ref]) if ending == "stopped" else conn.execute(_END_LEASES))
+    assert len(await flow.claim()) == 1
+
+
+@pytest.mark.parametrize("guard", GUARDS)
+async def test_rerun_waits_too(flow, guard):
+    await cancel_at_work(flow, WORK, **GUARDS[guard])
+
+    await flow.rerun(failed=True)
+
+    assert await flow.claim() == []
+    flow.stops_at_once = True
+    assert len(await flow.claim()) == 1
+
+
+async def test_signal_is_accepted_while_its_new_run_waits(server):
+    server.flow.stops_at_once = False
+    await server.save("tally", {"key": "all", "jobs": {"click": {"run": "receive"}, "add": echo("click")}})
+    body = {"start": {"definition": "tally"}, "signal": {"step_id": "click", "value": 1, "key": "a"}}
+    first = await server.request("runs/signal-with-start", **body)
+    await server.claim()
+    await server.post(first["run_id"], "cancel")
+
+    body["signal"]["key"] = "b"
+    assert (await server.request("runs/signal-with-start", **body))["is_started"]
+
+    assert await server.claim() == []
+    server.flow.stops_at_once = True
+    assert len(await server.find("add")) == 1
+
+
+@pytest.mark.parametrize("guard", GUARDS)
+async def test_cancelled_attempt_holds_up_no_other_workspace(flow, guard):
+    await cancel_at_work(flow, WORK, **GUARDS[guard])
+
+    async with flow.runs.api.caller("theirs") as other:
+        theirs = Flow(replace(flow.runs, caller=other))
+        theirs.stops_at_once = False
+        await theirs.save("export", WORK, **GUARDS[guard])
+        await theirs.start_saved("export")
+
+        assert await theirs.state() == ("running", [])
+
+
+async def test_cancelled_attempt_holds_up_no_other_key(flow):
+    await cancel_at_work(flow, WORK, key="ada")
+    await flow.save("other", WORK, key="ben")
+
+    await flow.start_saved("other")
+
+    assert len(await flow.claim()) == 1
+
+
+async def queue_exports(shop, customers, **limit):
+    await shop.save("export", {"jobs": WORK}, **limit)
+    runs = [await shop.start("export", customer=each, bank=each.upper() < "C") for each in customers]
+    await shop.claim()
+    return runs
+
+
+async def list_working(shop, runs):
+    return sorted(runs.index(task.run_id) for task in await shop.find("work"))
+
+
+async def test_lowered_limit_reaches_the_backlog_and_interrupts_nothing(shop):
+    runs = await queue_exports(shop, "aaaaaa", concurrency=3)
+
+    await shop.save("export", {"jobs": WORK}, concurrency=1)
+
+    seen = []
+    for run_id in runs:
+        seen.append(await list_working(shop, runs))
+        await shop.do("work", run_id=run_id)
+    assert seen == [[0, 1, 2], [1, 2], [2], [3], [4], [5]]
+
+
+@pytest.mark.parametrize(
+    ("limit", "working"),
+    [
+        ({"concurrency": 3}, [0, 1, 2]),
+        ({}, [0, 1, 2, 3, 4]),
+        ({"concurrency": 1, "per": "customer"}, [0, 2, 3]),
+        ({"concurrency": 1, "per": "bank"}, [0, 3]),
+    ],
+)
+async def test_backlog_begins_when_the_limit_is_raised_dropped_or_split(shop, limit, working):
+    runs = await queue_exports(shop, "aabcc", concurrency=1)
+
+    await shop.save("export", {"jobs": WORK}, **limit)
+
+    assert await list_working(shop, runs) == working
+
+
+async def test_runs_that_have_begun_count_when_queues_are_merged(shop):
+    runs = await queue_exports(shop, "abab", concurrency=1, per="customer")
+
+    await shop.save("export", {"jobs": WORK}, concurrency=1)
+    runs.append(await shop.start("export", customer="c"))
+
+    seen = []
+    for run_id in runs:
+        seen.append(await list_working(shop, runs))
+        await shop.do("work", run_id=run_id)
+    assert seen == [[0, 1], [1], [2], [3], [4]]
+
+
+ID = UUID(int=0xABC)
+
+
+@pytest.mark.parametrize(
+    ("rules", "same", "other"),
+    [
+        ({"type": "string", "format": "uuid"}, [str(ID), str(ID).upper(), ID.hex], str(UUID(int=1))),
+        ({"anyOf": [{"type": "string", "format": "uuid"}, {"type": "null"}]}, [str(ID), ID.hex], None),
+        ({"type": "integer"}, [100, 100.0], 10),
+        ({"anyOf": [{"type": "number"}, {"type": "string"}]}, ["1.50", "1.5", 1.5], "15"),
+        ({"type": "string", "format": "date-time"}, ["2030-01-01T01:00+01:00", "2030-01-01T00:00Z"], ""),
+        ({"type": "string", "default": "eu"}, ["eu", ...], "EU"),
+        ({"type": "string"}, ["a b"], "a c"),
+    ],
+)
+def test_values_that_mean_the_same_share_a_limit(rules, same, other):
+    schema = {"properties": {"account": {"$ref": "#/$defs/a"}}, "$defs": {"a": {"properties": {"id": rules}}}}
+    document = {"name": "e", "input_schema": schema, "concurrency": 1, "per": "account.id", "jobs": WORK}
+    build = parse_definition(document).build_concurrency_key
+
+    keys = {build({"account": {} if each is ... else {"id": each}}) for each in same}
+
+    assert len(keys) == 1
+    assert build({"account": {"id": other}}) not in keys
