@@ -3,7 +3,7 @@
 from datetime import timedelta
 from typing import Any, Final
 
-from runlane_sdk import Skip, current_context, current_step, task
+from runlane_sdk import PermanentError, Skip, current_context, current_step, task
 from runlane_sdk.effects import RunStart
 from tests.chaos.saga_tasks import call_server
 
@@ -47,6 +47,16 @@ def ship_value(value: str) -> dict[str, Any] | None:
 def refund_payment(result: str) -> None:
     """Refund the charge of a child, which has returned its idempotency key."""
     call_server("/refund", "all", current_step().input["family"], key=result)
+
+
+@task(name="chaos.credit", max_attempts=20, backoff=_BACKOFF)
+def credit(value: int) -> dict[str, Any]:
+    """Book a payment, and return the account with its new balance. Some fail until they are released."""
+    given: dict[str, Any] = dict(current_step().input)
+    if value % 5 == 0 and not call_server("/is-released", "", f"payment-{value}"):
+        raise PermanentError("The payment is on hold.")
+    call_server("/charge", str(value), f"payment-{value}")
+    return given | {"part": given["part"] + value}
 
 
 @task(name="chaos.ask_for_checkout", max_attempts=20, backoff=_BACKOFF)

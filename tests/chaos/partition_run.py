@@ -26,6 +26,8 @@ SHORT_CUT_S: Final = 10
 LONG_CUT_S: Final = 125
 OUTAGE_S: Final = 300
 
+_KINDS: Final = ("exclusive", "limited", "saga", "plain")
+
 _DROP_ALL: Final = """
 table inet cut {
   chain input { type filter hook input priority 0; policy drop; }
@@ -152,7 +154,7 @@ class _Scenario:
         self.has_passed &= bool(holds)
 
     async def cut_briefly(self, far: Host) -> None:
-        names = {what: f"brief-{what}" for what in ("exclusive", "saga", "plain")}
+        names = {what: f"brief-{what}" for what in _KINDS}
         for what, name in names.items():
             await self.begin(what, name, 2 * SHORT_CUT_S)
         async with self.start_worker("near", 1):
@@ -167,7 +169,7 @@ class _Scenario:
         )
 
     async def cut_for_long(self, far: Host) -> None:
-        for what in ("exclusive", "saga", "plain"):
+        for what in _KINDS:
             await self.begin(what, what, LONG_CUT_S - 15)
         noted = "SELECT count(*) = 1 FROM work_attempts WHERE succeeded_late_at IS NOT NULL"
         async with self.start_worker("near", 1):
@@ -175,12 +177,11 @@ class _Scenario:
                 await asyncio.sleep(LONG_CUT_S)
             await self.until_idle()
             await until(lambda: self._pool.fetchval(noted), RUN_LIMIT_S)
-        last = max(each.at for each in self.list_entries("exclusive", "pulse") if each.host == "far")
-        gap_s = self.list_entries("exclusive", "start")[-1].at - last
-        is_taken_over = self.list_hosts("exclusive", "effect") == ["near"]
-        self.check(
-            is_taken_over and gap_s > 0, f"an exclusive step stopped {gap_s:.1f} s before its takeover"
-        )
+        for name, what in (("exclusive", "an exclusive step"), ("limited", "a step of a limited loop")):
+            last = max(each.at for each in self.list_entries(name, "pulse") if each.host == "far")
+            gap_s = self.list_entries(name, "start")[-1].at - last
+            is_taken_over = self.list_hosts(name, "effect") == ["near"]
+            self.check(is_taken_over and gap_s > 0, f"{what} stopped {gap_s:.1f} s before its takeover")
         undone = [each.at for each in self.list_entries("saga", "undo")]
         is_balanced = len(undone) == 1 and self.list_entries("saga", "pulse")[-1].at < undone[0]
         self.check(

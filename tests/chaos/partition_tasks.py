@@ -42,6 +42,15 @@ def plain(job: Job) -> None:
 exclusive = Workflow("exclusive", Job)
 exclusive.step(_work, step_id="work", concurrency=1)
 
+limited = Workflow("limited", Job, key="name", concurrency=1)
+limited_work = limited.step(_work, step_id="work")
+
+
+@limited.repeat
+def stop_after_one(work: None) -> Job | None:
+    return None
+
+
 saga = Workflow("saga", Job)
 charge = saga.step(_work, step_id="charge", max_attempts=1)
 

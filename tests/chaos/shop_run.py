@@ -1,7 +1,9 @@
 """Runs that wait for each other, while processes are killed, and across a restore from a backup.
 
-Each order has two checkouts, which share one payment. Carts take clicks by signal-with-start, and a schedule
-is backfilled. This needs an installation of its own, because a restore would undo what other loads expect.
+Each order has two checkouts, which share one payment. Carts take clicks and accounts take payments, both by
+signal-with-start, and a schedule is backfilled.
+
+This needs an installation of its own, because a restore would undo what other loads expect.
 """
 
 import asyncio
@@ -9,7 +11,7 @@ import os
 import random
 import subprocess
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
@@ -27,6 +29,10 @@ from tests.support.servers.sources import postgres_bin
 
 ORDERS: Final = 12
 CLICKS: Final = 40
+PAYMENTS: Final = range(1, 25)
+LOST_PAYMENTS: Final = range(25, 34)
+"""Those that arrive after the backup, and again after the restore."""
+ACCOUNTS: Final = 3
 YEARS: Final = range(2012, 2022)
 CONCURRENCY: Final = 2
 LIMIT_S: Final = 420.0
@@ -66,6 +72,18 @@ _CART: Final = {
         "ship": {"run": "task:chaos.ship_value", "needs": ["inbox"], "arguments": {"value": "inbox"}},
     },
 }
+_ACCOUNT: Final = {
+    "name": "account",
+    "key": {"input": "family"},
+    "inputs": _PAYMENT["inputs"],
+    "repeat": "credit",
+    "jobs": {
+        "inbox": {"run": "receive", "config": {"timeout": "1h"}},
+        "noted": {"run": "child", "needs": ["inbox"], "config": {"workflow": "notice"}},
+        "credit": {"run": "task:chaos.credit", "needs": ["inbox", "noted"], "arguments": {"value": "inbox"}},
+    },
+}
+_NOTICE: Final = {"name": "notice", "concurrency": CONCURRENCY, "jobs": {"sum": {"run": "task:chaos.sum_up"}}}
 _REQUEST: Final = {"name": "request", "jobs": {"ask": {"run": "task:chaos.ask_for_checkout"}}}
 _REPORT: Final = {"name": "report", "jobs": {"sum": {"run": "task:chaos.sum_up"}}}
 _RESTORED: Final = {
@@ -84,9 +102,19 @@ _UNFINISHED: Final = """
 SELECT id, 'refund' = ANY (owed_undos) FROM job_histories
 WHERE name = 'checkout' AND status IN ('failed', 'cancelled') AND successor_id IS NULL
 """
-_QUEUED: Final = "SELECT id FROM job_histories WHERE is_queued AND closed_at IS NULL"
+_QUEUED: Final = "SELECT id FROM job_histories WHERE is_queued AND closed_at IS NULL AND name = 'checkout'"
+_FAILED_ACCOUNTS: Final = """
+SELECT h.id, v.key FROM job_histories h JOIN sent_values v ON v.run_id = h.id
+WHERE h.name = 'account' AND h.status = 'failed' AND h.successor_id IS NULL
+"""
+_BALANCES: Final = """
+SELECT jsonb_object_agg(input ->> 'family', input -> 'part') FROM job_histories
+WHERE name = 'account' AND closed_at IS NULL
+"""
 _IS_BUSY: Final = """
-SELECT EXISTS (SELECT FROM job_histories WHERE closed_at IS NULL AND name <> 'cart')
+SELECT EXISTS (SELECT FROM job_histories WHERE closed_at IS NULL AND name NOT IN ('cart', 'account'))
+  OR EXISTS (SELECT FROM job_histories h JOIN run_steps s ON s.run_id = h.id
+             WHERE h.closed_at IS NULL AND s.received IS NOT NULL)
   OR EXISTS (SELECT FROM pending_triggers) OR EXISTS (SELECT FROM schedule_firings WHERE outcome = 'buffered')
   OR EXISTS (SELECT FROM sent_values WHERE run_id IS NULL)
   OR EXISTS (SELECT FROM jobs WHERE completed_at IS NULL AND tool_id = 'task')
@@ -123,7 +151,8 @@ class _Ledger(PaymentServer):
 
 
 class _Shop:
-    def __init__(self, operator: Operator, rng: random.Random, server: str) -> None:
+    def __init__(self, operator: Operator, rng: random.Random, server: str, ledger: _Ledger) -> None:
+        self._ledger = ledger
         self._operator = operator
         self._pool = operator.installation.pool
         self._rng = rng
@@ -162,6 +191,15 @@ class _Shop:
             assert "run_id" in await self.post("runs/signal-with-start", start=start, signal=signal)
             await asyncio.sleep(self._rng.uniform(0, 0.8))
 
+    async def pay(self, amounts: Iterable[int]) -> None:
+        """Send each payment to its account, while the limit of the accounts' children changes."""
+        for amount in amounts:
+            signal = {"step_id": "inbox", "value": amount, "key": str(amount)}
+            start = self._build_start("account", f"account-{amount % ACCOUNTS}")
+            assert "run_id" in await self.post("runs/signal-with-start", start=start, signal=signal)
+            await self.deploy(_NOTICE | {"concurrency": self._rng.randint(1, CONCURRENCY)})
+            await asyncio.sleep(self._rng.uniform(0, 1))
+
     async def backfill(self, schedule_id: object) -> None:
         for years in (YEARS[:6], YEARS[3:], YEARS):
             await self.post(
@@ -185,7 +223,12 @@ class _Shop:
                 await self.post(f"runs/{run_id}/steps/refund/settle", reason="The other checkout needs it.")
             else:
                 await self.post(f"runs/{run_id}/rerun", failed=True)
-        return not (is_busy or unfinished)
+        failed = await self._pool.fetch(_FAILED_ACCOUNTS)
+        for run_id, amount in failed:
+            if self.is_calm or rng.random() < 0.1:  # Until then, payments queue behind the failure.
+                self._ledger.released.add(f"payment-{amount}")
+                await self.post(f"runs/{run_id}/rerun", failed=True)
+        return not (is_busy or unfinished or failed)
 
     async def finish(self) -> None:
         self.is_calm = True
@@ -199,11 +242,15 @@ async def _kill_processes(installation: Installation, rng: random.Random) -> Non
 
 
 async def _play_with_faults(shop: _Shop, installation: Installation, rng: random.Random) -> list[str]:
-    await shop.deploy(_PAYMENT, _CHECKOUT, _CART, _REQUEST, _REPORT, _RESTORED)
+    await shop.deploy(_PAYMENT, _CHECKOUT, _CART, _REQUEST, _REPORT, _RESTORED, _NOTICE, _ACCOUNT)
     schedule = await shop.post("schedules", name="yearly", definition="report", cron="0 0 1 1 *")
     async with asyncio.timeout(LIMIT_S):
         load = asyncio.gather(
-            shop.order(), shop.click(), shop.backfill(schedule["id"]), _kill_processes(installation, rng)
+            shop.order(),
+            shop.click(),
+            shop.pay(PAYMENTS),
+            shop.backfill(schedule["id"]),
+            _kill_processes(installation, rng),
         )
         while not load.done():
             await shop.operate()
@@ -235,6 +282,7 @@ async def _lose_progress(shop: _Shop, installation: Installation, dump: Path) ->
     await shop.start("restored", "restored")
     await until(lambda: installation.pool.fetchval(_ASKING), LIMIT_S, _POLL_S)
     await run_tool("pg_dump", "--format=custom", "--file", dump)
+    await shop.pay(LOST_PAYMENTS)
     await shop.finish()
     await asyncio.gather(*map(stack.stop_process, ("scan", "work")))
     await asyncio.gather(*map(stack.stop_process, PROCESSES))
@@ -257,6 +305,16 @@ def _check_ledger(ledger: _Ledger) -> Iterator[str]:
         yield f"the carts have processed {clicks}"
 
 
+def _check_accounts(ledger: _Ledger, balances: dict[str, int]) -> Iterator[str]:
+    wanted = {f"account-{number}": 1 for number in range(ACCOUNTS)}
+    for amount in (*PAYMENTS, *LOST_PAYMENTS):
+        wanted[f"account-{amount % ACCOUNTS}"] += amount
+        if (count := len(ledger.list_unrefunded(f"payment-{amount}"))) != 1:
+            yield f"the payment of {amount} was booked {count} times"
+    if balances != wanted:
+        yield f"the balances are {balances} instead of {wanted}"
+
+
 async def run_shops(folder: Path, seed: int, report: Callable[[str], None]) -> bool:
     """Play the load, report each problem, and return whether there was none."""
     rng = random.Random(seed)
@@ -265,14 +323,17 @@ async def run_shops(folder: Path, seed: int, report: Callable[[str], None]) -> b
     async with probe_servers.serve_http(ledger.respond) as web:
         server = f"{web.host}:{web.port}"
         async with open_installation(state, _SETTINGS) as site, Operator.open(site) as operator:
-            shop = _Shop(operator, rng, server)
+            shop = _Shop(operator, rng, server, ledger)
             problems = await _play_with_faults(shop, site, rng)
             await _lose_progress(shop, site, folder / "runlane.dump")
         held = await run_command(state, "admin", "restored")
         assert held.code == 0, held.err
         async with open_installation(state, _SETTINGS) as site, Operator.open(site) as operator:
             await site.command("admin", "restored", "--release")
-            await _Shop(operator, rng, server).finish()
+            shop = _Shop(operator, rng, server, ledger)
+            await shop.pay(rng.sample(LOST_PAYMENTS, len(LOST_PAYMENTS)))
+            await shop.finish()
+            problems += _check_accounts(ledger, await site.pool.fetchval(_BALANCES))
     problems += _check_ledger(ledger)
     for problem in problems:
         report(f"  PROBLEM {problem}")

@@ -16,6 +16,7 @@ from runlane.settings import Settings
 from runlane.work.chains import MAX_EVENT_HOPS
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext
+from tests.support.registry.account_cases import AccountCase
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.seeds import list_seeds
 from tests.support.registry.shop_cases import ShopCase
@@ -53,6 +54,11 @@ async def _list_alerts(server: ServerShop) -> list[str]:
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_orders_and_carts_keep_the_ledger(server: ServerShop, seed: int) -> None:
     await ShopCase(Random(seed), server).play()
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_accounts_keep_their_balances(shop: Shop, seed: int) -> None:
+    await AccountCase(Random(seed), shop).play()
 
 
 async def test_outcome_of_a_child_is_recorded_where_it_ran(shop: Shop) -> None:
