@@ -102,6 +102,12 @@ LIMIT {_MAX_REGROUPED} FOR NO KEY UPDATE SKIP LOCKED
 """
 _REGROUP: Final = "UPDATE job_histories SET concurrency_key = $2, concurrency_per = $3 WHERE id = $1"
 
+_VALIDATED: Final = f"""
+SELECT {CURRENT_DEFINITION}, validation -> 'values', concurrency_key FROM job_histories h
+WHERE id = $1 AND concurrency_key IS NOT NULL AND validation -> 'values' IS NOT NULL
+"""
+_QUEUE_AGAIN: Final = "UPDATE job_histories SET is_queued = true WHERE id = $1"
+
 _LEAVE_QUEUE: Final = """
 UPDATE job_histories SET is_queued = false, concurrency_key = CASE WHEN $2 THEN concurrency_key END
 WHERE id = $1 RETURNING old.concurrency_key
@@ -147,10 +153,10 @@ async def take_turn(
         first = next(step for step in state.steps if step.is_open and not step.undoes)
         return BlockedReason(BlockCode.TURN, first.step_id, problem)
     concurrency_key = await conn.fetchval(_LEAVE_QUEUE, run_id, state.needs_turn)
-    await service.mark_running(conn, run_id)
-    await run_hooks.on_adopt(conn, workspace_id, run_id, run.kind)
-    if run.timeout_s:
-        await commands.enqueue_timeout(conn, workspace_id, run_id, run.timeout_s)
+    if await service.mark_running(conn, run_id):  # Otherwise it has come back, after `follow_validation`.
+        await run_hooks.on_adopt(conn, workspace_id, run_id, run.kind)
+        if run.timeout_s:
+            await commands.enqueue_timeout(conn, workspace_id, run_id, run.timeout_s)
     await run_links.nudge_next_in_line(conn, workspace_id, concurrency_key)
     return None
 
@@ -181,6 +187,21 @@ async def _regroup(conn: Connection, run: LockedRun) -> None:
         values = await large_values.load(conn, run.workspace_id, stored)
         if key := definition.build_concurrency_key(values):  # The limit may just have been dropped.
             await conn.execute(_REGROUP, run_id, key, per)
+
+
+async def follow_validation(conn: Connection, workspace_id: UUID, run_id: UUID) -> bool:
+    """Move a locked run to another queue if its validators have changed its `per`, and say if they have."""
+    if not (row := await conn.fetchrow(_VALIDATED, run_id)):
+        return False
+    document, stored, old_key = row
+    definition = await read_definition(conn, workspace_id, document)
+    key = definition.build_concurrency_key(await large_values.load(conn, workspace_id, stored))
+    if key in (None, old_key):
+        return False
+    await conn.execute(_REGROUP, run_id, key, definition.per or "")
+    await conn.execute(_QUEUE_AGAIN, run_id)
+    await run_links.nudge_next_in_line(conn, workspace_id, old_key)
+    return True
 
 
 async def nudge_due_runs(conn: Connection) -> None:

@@ -13,6 +13,7 @@ from enum import StrEnum
 from typing import Self
 
 from runlane_sdk._engine.step_graph import (
+    VALIDATION_STEP,
     LooseEnds,
     RunVerb,
     Step,
@@ -101,6 +102,11 @@ class RunState:
     def needs_turn(self) -> bool:
         """Whether it has any work besides undos. A queued run without such work leaves the queue."""
         return any(step.is_open and not step.undoes for step in self.steps)
+
+    @property
+    def has_just_validated(self) -> bool:
+        """Whether its input has been validated, and no later step has started. Its `per` may have changed."""
+        return VALIDATION_STEP in self.counts
 
     @property
     def loose_ends(self) -> LooseEnds:

@@ -39,6 +39,8 @@ UNSUCCESSFUL: Final = frozenset({StepStatus.FAILED, StepStatus.CANCELLED})
 WORKFLOW_TOOLSET: Final = "workflow"
 """The toolset and the category of each `WorkflowTool`."""
 TASK_PREFIX: Final = "task:"
+VALIDATION_STEP: Final = "validate-input"
+"""The step that the SDK adds before all others, if none of those can run the input's validators."""
 INVENTORY_SUBJECTS: Final = ("host", "service", "finding")
 """The values of `for_each` that do not name a step."""
 

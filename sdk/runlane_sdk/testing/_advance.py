@@ -32,10 +32,10 @@ _RUN_ENDS: Final = {RunVerb.COMPLETE: "completed", RunVerb.FAIL: "failed", RunVe
 def advance_run(store: RunStore, run: InlineRun) -> None:
     """Make every change to a run that is possible before another task ends."""
     while run.is_open:
-        _take_turn(store, run)
         for step in run.steps.values():
             if step.status is StepStatus.RUNNING:
                 copy_reports(run, step)
+        _take_turn(store, run)
         state = _check_waits(store, run)
         plan = plan_advance(load_stop_state(store, run) if run.pending_stop else state)
         _apply_plan(store, run, plan)
@@ -45,9 +45,11 @@ def advance_run(store: RunStore, run: InlineRun) -> None:
 
 
 def _take_turn(store: RunStore, run: InlineRun) -> None:
+    current = store.definitions.get(run.name, run.program.definition)
+    if run.concurrency_key and load_state(run, store.world.now).has_just_validated:
+        run.is_queued |= current.build_concurrency_key(run.validated_input) not in (None, run.concurrency_key)
     if not run.is_queued:
         return
-    current = store.definitions.get(run.name, run.program.definition)
     for each in store.open_runs:
         if each.name == run.name and each.concurrency_key and current.concurrency:
             each.concurrency_key = current.build_concurrency_key(each.validated_input)

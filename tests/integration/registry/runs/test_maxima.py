@@ -11,6 +11,7 @@ from temporalio.client import WorkflowExecutionStatus
 from lanes.tasks.triggers import start_triggered
 from runlane.core.errors import Invalid
 from runlane.registry.definitions import service as definitions
+from runlane.registry.scan_jobs.scope import MAX_TARGETS
 from runlane.work.applications import register_kinds
 from runlane_sdk import InvalidInput, Workflow, task
 from runlane_sdk._engine.cron import MAX_BACKFILL_TIMES
@@ -188,6 +189,42 @@ async def test_most_unread_values_also_behind_a_failure(server):
 
     assert [each.get("code") for each in answers] == [None] * MAX_UNREAD_VALUES + ["step.queue_full"]
     assert (await server.get(failed))["unread_values"] == {"click": MAX_UNREAD_VALUES}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize(
+    ("step", "maximum"), [({"run": "noop"}, 100), (GATE, 10_000)], ids=["scans", "workflows"]
+)
+async def test_most_open_runs(flow, step, maximum):
+    await flow.save(LONGEST_NAME, {STEP_ID: step})
+    body = {
+        "definition": LONGEST_NAME,
+        "scope": {"targets": [await flow.runs.api.add_target(flow.runs.caller)]},
+    }
+
+    statuses = [(await flow.runs.caller.http.post("/v1/runs", json=body)).status_code for _ in range(maximum)]
+
+    assert statuses == [202] * maximum
+    assert_problem(await flow.runs.caller.http.post("/v1/runs", json=body), 409, "run.too_many_open")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(700)
+async def test_most_targets(flow):
+    add = """INSERT INTO targets (workspace_id, kind, value, tags)
+        SELECT $1, 'domain', 'h' || n || '.lab.test', '{all}' FROM generate_series($2::int, $3::int) n"""
+    jobs = {STEP_ID: GATE, "scan": {"run": "noop", "needs": [STEP_ID]}}
+    body = {"definition": {"name": LONGEST_NAME, "jobs": jobs}, "scope": {"tags": ["all"]}}
+    pool = flow.runs.api.pool
+    await pool.execute(add, flow.runs.caller.workspace_id, 1, MAX_TARGETS)
+
+    flow.id = (await flow.runs.post("runs", **body))["run_id"]
+    await pool.execute(add, flow.runs.caller.workspace_id, 0, 0)
+
+    assert await flow.statuses(STEP_ID) == ["running"]
+    assert (await flow.runs.get(flow.id))["targets_total"] == MAX_TARGETS == 100_000
+    assert_problem(await flow.runs.caller.http.post("/v1/runs", json=body), 422, "run.too_large")
 
 
 async def test_longest_backfill(flow):

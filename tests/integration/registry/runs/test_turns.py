@@ -1,15 +1,24 @@
 """Runs do not overlap under a limit or a key, and queued runs obey the current limit."""
 
+from asyncio import to_thread
 from dataclasses import replace
+from functools import partial
 from uuid import UUID
 
 import pytest
 
 from runlane.registry.definitions.model import parse_definition
 from runlane.work.leases import confirm_stops
+from runlane_sdk import Client
+from runlane_sdk.testing import runlane_event_loop, runlane_queue  # noqa: F401
+from tests.support.paths import ROOT
+from tests.support.registry import payout_workflow
+from tests.support.registry.applications import ServerClient, register_application
+from tests.support.registry.examples import serving
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.shops import call
-from tests.support.registry.task_steps import echo
+from tests.support.registry.task_steps import echo, lanes
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -146,6 +155,48 @@ async def test_runs_that_have_begun_count_when_queues_are_merged(shop):
         seen.append(await list_working(shop, runs))
         await shop.do("work", run_id=run_id)
     assert seen == [[0, 1], [1], [2], [3], [4]]
+
+
+def has_prepared(client, run_id):
+    return {step.step_id: step.status for step in client.get_run(run_id).steps}["prepare"] == "completed"
+
+
+def start_payout(client, account):
+    """Start a run with a raw input, which only a worker can validate."""
+    return client.post("/v1/runs", {"definition": "payout", "input": {"account": account}})["run_id"]
+
+
+async def test_inputs_that_validate_to_the_same_value_share_a_limit(flow):
+    harness = flow.runs.harness
+    program = await register_application(flow, payout_workflow.__name__, ROOT)
+    client = ServerClient(flow.runs.caller)
+    is_queued = "SELECT is_queued AND validation ? 'values' FROM job_histories WHERE id = $1"
+
+    async with serving(harness, program), harness.workers(), lanes(harness):
+        first, other = [await to_thread(start_payout, client, name) for name in ("Ada", "BEN")]
+        for run_id in (first, other):
+            await until(partial(to_thread, has_prepared, client, run_id))
+        second = await to_thread(start_payout, client, "ADA")
+        await until(lambda: harness.pool.fetchval(is_queued, second))
+        assert not await to_thread(has_prepared, client, second)
+
+        await flow.runs.post(f"runs/{first}/cancel")
+        await until(partial(to_thread, has_prepared, client, second))
+        rerun = (await flow.runs.post(f"runs/{first}/rerun", failed=True))["run_id"]
+
+    keys = "SELECT count(DISTINCT concurrency_key) FROM job_histories WHERE id = ANY ($1)"
+    assert await harness.pool.fetchval(keys, [second, rerun]) == 1
+
+
+@pytest.mark.usefixtures("runlane_queue")
+def test_fixture_shares_that_limit_too():
+    client = Client()
+    first, second, other = (start_payout(client, name) for name in ("Ada", "ADA", "BEN"))
+    assert [has_prepared(client, each) for each in (first, second, other)] == [True, False, True]
+
+    client.post(f"/v1/runs/{first}/cancel", {})
+
+    assert has_prepared(client, second)
 
 
 ID = UUID(int=0xABC)
