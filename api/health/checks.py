@@ -80,6 +80,8 @@ _BUSY_STATUSES: Final = (
     RPCStatusCode.FAILED_PRECONDITION,  # A task of the schedule's own workflow has timed out.
 )
 _LANES_REMEDY: Final = "Start or restart `runlane admin serve lanes`, and read its log."
+_SERVERS: Final = {"postgres": "postgres", "redis": "valkey", "s3": "s3", "temporal": "temporal"}
+"""The embedded server that each check is about."""
 
 
 @dataclass(slots=True)
@@ -88,7 +90,13 @@ class Installation:
 
     settings: Settings
     temporal: Client
+    supervised: Collection[str] = ()
+    """The servers and processes that `runlane up` runs."""
     snapshot: Snapshot = field(init=False)
+
+    def advise(self, remedy: str, process: str = "services") -> str:
+        """Return the remedy for a process of Runlane, unless `runlane up` starts the processes."""
+        return advise_supervised(self.settings, process) if "services" in self.supervised else remedy
 
     def require(self, setting: str) -> str:
         if not (value := getattr(self.settings, setting)):
@@ -102,6 +110,14 @@ class _WorkerFault:
     """The worker, or the run that waits for one."""
     cause: str
     remedy: str = ""
+
+
+def advise_supervised(settings: Settings, process: str) -> str:
+    """Return the remedy for a server or process of `runlane up`, which nobody should start by hand."""
+    return (
+        f"`runlane up` restarts {process} if it has exited, or is frozen for a minute. If the problem lasts, "
+        f"read {settings.state_dir}/logs/{process}.log, and run `runlane down` and `runlane up`."
+    )
 
 
 def _fail_if_any(problems: Collection[str], remedy: str = "") -> None:
@@ -206,22 +222,24 @@ async def _check_pollers(process: str, queue: str, kind: TaskQueueType.ValueType
     )
     pollers = (await site.temporal.workflow_service.describe_task_queue(request)).pollers
     if all(time.time() - each.last_access_time.seconds > MAX_GAP_S for each in pollers):
-        raise Unhealthy(f"Nothing polls the queue {queue}. Start or restart `runlane admin serve {process}`.")
+        remedy = site.advise(f"Start or restart `runlane admin serve {process}`.")
+        raise Unhealthy(f"Nothing polls the queue {queue}. {remedy}")
     return "polling"
 
 
 async def _check_api(site: Installation) -> str:
     if not site.snapshot.has_api:
-        raise Unhealthy("No API process is running. Start `runlane admin serve api`.")
+        raise Unhealthy(f"No API process is running. {site.advise('Start `runlane admin serve api`.')}")
     return "running"
 
 
 async def _check_lanes(site: Installation) -> str:
     bus = site.snapshot.bus
+    remedy = site.advise(_LANES_REMEDY)
     if not site.snapshot.has_relay:
-        raise Unhealthy(f"The relay, which publishes events, is not running. {_LANES_REMEDY}")
+        raise Unhealthy(f"The relay, which publishes events, is not running. {remedy}")
     if bus.oldest_unpublished_s > MAX_GAP_S:
-        raise Unhealthy(f"Events have been unpublished for {bus.oldest_unpublished_s:.0f} s. {_LANES_REMEDY}")
+        raise Unhealthy(f"Events have been unpublished for {bus.oldest_unpublished_s:.0f} s. {remedy}")
     paused = [f"The {each.lane} lane is paused." for each in bus.lanes if each.paused_at]
     _fail_if_any(paused, "Resume it on the console's Health page within 7 days, or it loses events.")
     stalled = [
@@ -230,16 +248,14 @@ async def _check_lanes(site: Installation) -> str:
         for each in bus.lanes
         if each.health == "down" or each.lag_s > (MAX_GAP_S if each.health == "failing" else MAX_LANE_LAG_S)
     ]
-    _fail_if_any(stalled, _LANES_REMEDY)
+    _fail_if_any(stalled, remedy)
     return f"{len(bus.lanes)} lanes, {bus.last_seq} events"
 
 
 async def _check_commands(site: Installation) -> str:
     if site.snapshot.are_commands_delayed:
-        raise Unhealthy(
-            "Queued requests, such as starts of runs, do not reach Temporal. "
-            "Restart `runlane admin serve core`, and read its log."
-        )
+        remedy = site.advise("Restart `runlane admin serve core`, and read its log.")
+        raise Unhealthy(f"Queued requests, such as starts of runs, do not reach Temporal. {remedy}")
     if error := site.snapshot.command_error:
         raise Unhealthy(
             f"Queued requests to Temporal keep failing: {error.rstrip('.')}. Read Temporal's log."
@@ -270,7 +286,8 @@ async def _check_hosts(site: Installation) -> str:
 
 async def _check_gateway(site: Installation) -> str:
     if not site.snapshot.has_gateway and site.snapshot.workers:
-        raise Unhealthy("Scan workers have no gateway to Temporal. Start `runlane admin serve gateway`.")
+        remedy = site.advise("Start `runlane admin serve gateway`.", "gateway")
+        raise Unhealthy(f"Scan workers have no gateway to Temporal. {remedy}")
     return "running" if site.snapshot.has_gateway else "Not needed without scan workers."
 
 
@@ -401,7 +418,7 @@ async def _unless_busy(check: Callable[[Installation], Awaitable[str]], site: In
 async def _check_sweeps(site: Installation) -> str:
     states = await asyncio.gather(*(read_schedule(site.temporal, sweep) for sweep in SWEEPS.values()))
     missing = [f"The sweep {each.sweep.name} has no schedule." for each in states if not each.exists]
-    _fail_if_any(missing, "Restart `runlane admin serve core`.")
+    _fail_if_any(missing, site.advise("Restart `runlane admin serve core`."))
     paused = [f"The sweep {each.sweep.name} is paused ({each.note})." for each in states if each.is_paused]
     _fail_if_any(paused, "Unpause its schedule in Temporal.")
     failing = [
@@ -487,10 +504,19 @@ HEALTH_CHECKS: Final = (
 )
 
 
-async def check_health(settings: Settings, temporal: Client) -> list[CheckResult]:
+async def check_health(
+    settings: Settings, temporal: Client, supervised: Collection[str] = ()
+) -> list[CheckResult]:
     """Run every check that applies. Without Temporal and Redis, these are the checks of the work queue.
 
-    `temporal` may be a lazy client. The checks create and then delete two S3 objects.
+    `temporal` may be a lazy client. `supervised` names the servers and processes that `runlane up` runs,
+    whose remedies differ. The checks create and then delete two S3 objects.
     """
     is_queue_only = not (settings.temporal_address or settings.redis_url)
-    return await evaluate(QUEUE_CHECKS if is_queue_only else HEALTH_CHECKS, Installation(settings, temporal))
+    checks = [
+        replace(each, remedy=advise_supervised(settings, server))
+        if (server := _SERVERS.get(each.name, "")) in supervised
+        else each
+        for each in (QUEUE_CHECKS if is_queue_only else HEALTH_CHECKS)
+    ]
+    return await evaluate(checks, Installation(settings, temporal, supervised))

@@ -6,6 +6,7 @@ Commands import heavy dependencies lazily, so that `--help` is fast and each pro
 
 import atexit
 import copy
+import errno
 import gc
 import sys
 from collections.abc import Callable
@@ -208,3 +209,8 @@ def main() -> None:
         failure = from_runlane_error(error)
         print_error(failure)
         raise SystemExit(failure.exit_code) from None
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        print_error(CommandError("The disk is full. Free some space, and try again.", ExitCode.UNEXPECTED))
+        raise SystemExit(ExitCode.UNEXPECTED) from None

@@ -5,6 +5,7 @@ import re
 import sys
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
@@ -114,8 +115,9 @@ def print_created(created: object, value: object, message: str, *, as_json: bool
 
 
 def note(text: str) -> None:
-    """Print a progress message, hint or warning on stderr."""
-    print(escape_controls(text), file=sys.stderr, flush=True)
+    """Print a progress message, hint or warning on stderr. It is lost if that fails, as on a full disk."""
+    with suppress(OSError):
+        print(escape_controls(text), file=sys.stderr, flush=True)
 
 
 def print_error(error: CommandError) -> None:

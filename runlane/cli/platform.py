@@ -109,6 +109,8 @@ class PlatformOptions:
     """Instead of `processes`, run the services in one process, and the scanner's only once it is used."""
     guarded: bool = False
     """Stop the servers even if this process is killed."""
+    replaces_frozen: bool = False
+    """Also restart a process that freezes, and not only one that exits."""
     fork_server: ForkServer | None = None
     """A running server of `PRELOADED_MODULES`, which saves consecutive installations from importing them."""
     python: str = ""
@@ -167,6 +169,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         options.state_dir,
         env,
         guarded=options.guarded,
+        replaces_frozen=options.replaces_frozen,
         preload=(*(_SERVICE_MODULES if options.is_compact else PRELOADED_MODULES), options.entry_point),
         fork_server=options.fork_server,
         report=note,

@@ -66,6 +66,7 @@ def up(
         folder,
         tuple(allow or ()),
         is_compact=True,
+        replaces_frozen=True,
         fork_server=copy_as_fork_server(folder),
         python=python or "",
         reload=reload,

@@ -341,6 +341,7 @@ async def _until_stopped(
     import structlog
 
     from runlane.cli.startup import check_servers
+    from runlane.core.keepalives import send_keepalives
     from runlane.core.tasks import StoppedDuringStartup, unless_stopped
     from runlane.telemetry.process import open_telemetry
 
@@ -361,6 +362,7 @@ async def _until_stopped(
         deadline.daemon = True
         deadline.start()
 
+    send_keepalives()
     for each in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(each, begin_shutdown, each)
     async with open_telemetry(name, settings.metrics_host, settings.metrics_port):

@@ -11,6 +11,7 @@ from runlane.local.doctor.definitions import check_definitions
 from runlane.local.doctor.host import check_installation
 from runlane.local.doctor.servers import check_owner, check_postgres, check_redis, check_worker_roles
 from runlane.local.doctor.temporal import check_gateway_if_used, check_temporal
+from runlane.local.embedded.urls import list_supervised
 from runlane.settings import Settings
 
 Diagnostic = Callable[[Settings], Awaitable[list[CheckResult]]]
@@ -33,7 +34,8 @@ async def run_checks(settings: Settings, extra: Sequence[Diagnostic] = ()) -> li
 
     The checks create and then delete two S3 objects and a few Temporal workflows.
     """
-    results = await check_health(settings, await temporal.connect(settings.temporal, lazy=True))
+    client = await temporal.connect(settings.temporal, lazy=True)
+    results = await check_health(settings, client, list_supervised(settings.state_dir))
     passed = {each.name for each in results if each.level is CheckLevel.OK}
     if not (settings.temporal_address or settings.redis_url):
         detail = "Neither Temporal nor Redis is set, so only the work queue runs. Nothing else was checked."

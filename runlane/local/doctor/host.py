@@ -18,7 +18,7 @@ from runlane.core.errors import Invalid, Refused, Unavailable
 from runlane.local.embedded.binaries import Distributor
 from runlane.local.embedded.errors import ServerNotFound, StackError
 from runlane.local.embedded.selection import predict_binary
-from runlane.local.embedded.urls import EXTERNAL_VARIABLES
+from runlane.local.embedded.urls import EXTERNAL_VARIABLES, list_supervised
 from runlane.scanning.catalog import PROGRAMS, TOOLS, required_programs
 from runlane.scanning.worker.children import Launcher
 from runlane.scanning.worker.client import WorkerApi
@@ -30,9 +30,25 @@ from runlane.workspaces.api_keys import MIN_PEPPER_LENGTH
 
 
 def check_installation(settings: Settings) -> list[CheckResult]:
-    """Check the environment variables' names, the key pepper and the server executables."""
+    """Check the environment variables' names, the key pepper, the server executables and the supervisor."""
     servers = [_check_embedded_server(name, settings) for name in EXTERNAL_VARIABLES]
-    return [_check_variables(), _check_pepper(settings), *servers]
+    return [_check_variables(), _check_pepper(settings), *servers, *_check_supervisor(settings.state_dir)]
+
+
+def _check_supervisor(state_dir: Path) -> list[CheckResult]:
+    """Check that the process which restarts a local installation's other processes is running."""
+    if not list_supervised(state_dir):
+        return []
+    from runlane.local.embedded.state import lock_holder  # Needs the `embedded` extra.
+
+    holder = lock_holder(state_dir)
+    if holder and not holder.is_suspended():
+        return [CheckResult("supervisor", CheckLevel.OK, "running")]
+    detail = (
+        f"`runlane up` {'is suspended' if holder else 'has ended'}, so nothing restarts its processes. "
+        "Run `runlane down` and `runlane up`."
+    )
+    return [CheckResult("supervisor", CheckLevel.FAIL, detail)]
 
 
 async def check_commands(settings: Settings) -> list[CheckResult]:

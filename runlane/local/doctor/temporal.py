@@ -21,11 +21,13 @@ from temporalio.client import Client
 from temporalio.common import Priority
 from temporalio.service import RPCError
 
+from api.health.checks import advise_supervised
 from api.health.model import CHECK_TIMEOUT_S, CheckLevel, CheckResult, describe_error
 from runlane.clients import temporal
 from runlane.core.config import TemporalConfig
 from runlane.db.connection import open_connection
 from runlane.local.embedded.temporal_settings import SEARCH_ATTRIBUTES
+from runlane.local.embedded.urls import list_supervised
 from runlane.local.scanner_use import is_scanner_used
 from runlane.settings import Settings
 
@@ -197,10 +199,12 @@ async def check_gateway(settings: Settings) -> list[CheckResult]:
             "and set RUNLANE_CA_FILE if it is from a private authority."
         )
         return [CheckResult("gateway address", CheckLevel.FAIL, detail)]
-    detail = (
-        f"{address} returned {code.name} ({reason}), so scan workers cannot get jobs. "
-        "Run `runlane admin serve gateway`, or check RUNLANE_GATEWAY_PUBLIC_ADDRESS and the TLS proxy."
-    )
+    remedy = "Run `runlane admin serve gateway`, or check RUNLANE_GATEWAY_PUBLIC_ADDRESS and the TLS proxy."
+    if "services" in list_supervised(settings.state_dir):
+        remedy = (
+            f"Check RUNLANE_GATEWAY_PUBLIC_ADDRESS, if it is set. {advise_supervised(settings, 'gateway')}"
+        )
+    detail = f"{address} returned {code.name} ({reason}), so scan workers cannot get jobs. {remedy}"
     return [CheckResult("gateway address", CheckLevel.WARN, detail)]
 
 

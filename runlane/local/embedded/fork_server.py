@@ -31,7 +31,8 @@ from typing import Final, NoReturn, Self, cast
 
 import psutil
 
-from runlane.core.processes import prefer_own_packages, python_argv
+from runlane.core.processes import kill_process, prefer_own_packages, python_argv
+from runlane.local.embedded.liveness import WatchedProcess
 from runlane.local.embedded.state import ProcessRecord
 
 PRELOAD_TIMEOUT_S: Final = 120.0
@@ -136,6 +137,15 @@ class ForkServer:
     @property
     def pid(self) -> int:
         return self._process.pid
+
+    def watch(self) -> WatchedProcess | None:
+        """Describe the fork server for a `LivenessWatch`. While it is frozen, no exit is reported."""
+
+        async def wake() -> None:
+            kill_process(self.pid, signal.SIGCHLD)
+
+        is_alive = self._record is not None and self._record.is_alive()
+        return WatchedProcess("fork-server", self.pid, wake, owns_children=False) if is_alive else None
 
     async def can_run(self, argv: Sequence[str], env: Mapping[str, str]) -> bool:
         """Return whether this fork server can start the command `argv` with the environment `env`.

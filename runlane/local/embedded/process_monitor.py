@@ -14,6 +14,7 @@ import structlog
 
 from runlane.local.embedded.errors import StackError
 from runlane.local.embedded.fork_server import ForkServer
+from runlane.local.embedded.liveness import WatchedProcess
 from runlane.local.embedded.processes import READY_TIMEOUT_S, ProcessSpec, RunningProcess, launch, wait_ready
 from runlane.local.embedded.state import StackState, find_by_argv, has_argv
 
@@ -78,6 +79,11 @@ class ProcessMonitor:
         alive = self._process is not None and self._process.exit_code() is None
         pid = self._process.pid if self._process is not None and alive else None
         return ProcessStatus(self.name, self._phase, pid, self._restarts)
+
+    def watch(self) -> WatchedProcess | None:
+        """Describe the process for a `LivenessWatch`, or return None if it is not running."""
+        pid = self.status().pid
+        return WatchedProcess(self.name, pid, self._make_spec().ready) if pid else None
 
     async def adopt(self, timeout_s: float = 10.0) -> bool:
         """Start monitoring the process if it is still running from an earlier start of Runlane.
@@ -183,22 +189,26 @@ class ProcessMonitor:
             try:
                 # No timeout: database recovery can be slow, and interrupting it only prolongs it.
                 await self._launch(None)
-            except (StackError, OSError) as error:
+            except Exception as error:  # noqa: BLE001  # Nothing else would restart the process.
                 log.warning(
                     "process_restart_failed", name=self.name, reason=str(error), retry_s=self._delay_s
                 )
+                await self._stop_process()
             else:
                 log.info("process_restarted", name=self.name, restarts=self._restarts)
                 return
 
     async def _stop(self) -> None:
         await self._stop_monitoring()
+        await self._stop_process()
+        self._state.forget(self.name)
+        self._set_phase(ProcessState.STOPPED)
+
+    async def _stop_process(self) -> None:
         if self._process is not None:
             spec = self._make_spec()
             await self._process.stop(spec.stop_signal, spec.stop_grace_s)
             self._process = None
-        self._state.forget(self.name)
-        self._set_phase(ProcessState.STOPPED)
 
     async def _stop_monitoring(self) -> None:
         if self._task is not None:

@@ -37,7 +37,9 @@ class ProcessSpec:
     env: Mapping[str, str] = field(default_factory=dict)
     """The full environment for a server, or additions to the stack's for a Runlane process."""
     ready: Callable[[], Awaitable[None]] | None = None
-    """Readiness probe that raises `Unavailable` until ready. If None, a running process is ready."""
+    """Readiness probe that raises `Unavailable` until ready. If None, a running process is ready.
+
+    A process without one must wake up regularly, or it counts as frozen (see `liveness`)."""
     before_start: Callable[[], None] | None = None
     """Called before every start to clean up after a crash."""
     stop_signal: signal.Signals = signal.SIGTERM
@@ -92,6 +94,7 @@ class RunningProcess:
         """
         if self.exit_code() is None:
             kill_process(self.pid, signum)
+            kill_process(self.pid, signal.SIGCONT)  # A suspended process would not handle it.
             try:
                 return await asyncio.wait_for(self.wait(), grace_s)
             except TimeoutError:
@@ -106,6 +109,7 @@ def launch(spec: ProcessSpec, log_path: Path, fork_server: ForkServer | None = N
     Raises:
         StackError: The program cannot be executed or exits immediately.
     """
+    log_path.parent.mkdir(mode=0o700, exist_ok=True)  # It may have been deleted to free space.
     rotate_log(log_path)
     if spec.before_start is not None:
         spec.before_start()

@@ -58,6 +58,7 @@ async def _take_over(folder: Path) -> None:
             holder = lock_holder(folder)
             if holder is not None and holder != signaled:
                 kill_process(holder.pid, signal.SIGTERM)
+                kill_process(holder.pid, signal.SIGCONT)  # For example, after Ctrl-Z.
                 signaled = holder
             await asyncio.sleep(POLL_S)
     # The supervisor releases the lock shortly before it stops its fork server and exits.

@@ -19,8 +19,8 @@ import secrets
 import signal
 import socket
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final, Self
 
@@ -80,12 +80,20 @@ class ProcessRecord:
         current = ProcessRecord.from_pid(self.pid)
         return current is not None and abs(current.started_at - self.started_at) < START_TOLERANCE_S
 
+    def is_suspended(self) -> bool:
+        """Return whether a signal has stopped the process, as Ctrl-Z does."""
+        try:
+            return bool(psutil.Process(self.pid).status() == psutil.STATUS_STOPPED)
+        except psutil.NoSuchProcess:
+            return False
+
 
 @dataclass(repr=False)
 class StackState:
     """A local installation's ports, secrets and processes, as stored in `state.json`.
 
-    Every change is saved immediately and atomically.
+    Every change is saved immediately and atomically. On a full disk, the restart or the end of a process is
+    only kept in memory. The file still has its name, by which `load` finds the process that now runs.
     """
 
     _path: Path
@@ -106,6 +114,9 @@ class StackState:
             processes = {name: ProcessRecord(**record) for name, record in raw["processes"].items()}
             if raw.get("folder") not in (None, _identify(folder)):  # A copy lists the original's processes.
                 processes = {}
+            processes = {
+                name: _find_current(each, log_file(folder, name)) for name, each in processes.items()
+            }
             return cls(path, dict(raw["ports"]), _new_secrets() | raw["secrets"], processes)
         except FileNotFoundError:
             return cls(path, {}, _new_secrets(), {})
@@ -144,13 +155,51 @@ class StackState:
         return dict(self._processes)
 
     def record(self, name: str, process: ProcessRecord) -> None:
-        self._processes.pop(name, None)
+        """Record a process that has just started.
+
+        Raises:
+            OSError: The name is new and cannot be saved. The caller must stop the process and forget it.
+        """
+        is_new = self._processes.pop(name, None) is None
         self._processes[name] = process
-        self.save()
+        try:
+            self.save()
+        except OSError:
+            if is_new:
+                raise
 
     def forget(self, name: str) -> None:
         if self._processes.pop(name, None) is not None:
-            self.save()
+            with suppress(OSError):  # The record of a process that has ended is harmless.
+                self.save()
+
+
+def log_file(folder: Path, name: str) -> Path:
+    """Return the file to which the process `name` of the installation in `folder` writes its output."""
+    return folder / "logs" / f"{name}.log"
+
+
+def _find_current(record: ProcessRecord, log_path: Path) -> ProcessRecord:
+    """Return `record`, or that of an unrecorded successor: the oldest session leader with the same log.
+
+    Successors are found only on Linux.
+    """
+    if record.is_alive():
+        return record
+    writers = (ProcessRecord.from_pid(pid) for pid in psutil.pids() if _leads_session_with_log(pid, log_path))
+    successor = min(filter(None, writers), key=lambda each: (each.started_at, each.pid), default=record)
+    return replace(record, pid=successor.pid, started_at=successor.started_at)
+
+
+def _leads_session_with_log(pid: int, log_path: Path) -> bool:
+    output = Path(f"/proc/{pid}/fd/1")
+    try:
+        if os.getsid(pid) != pid or output.readlink().name.removesuffix(" (deleted)") != log_path.name:
+            return False
+        # Deleting the logs is a likely way to free space.
+        return str(output.readlink()) == f"{log_path.resolve()} (deleted)" or output.samefile(log_path)
+    except OSError:
+        return False
 
 
 def is_port_free(port: int) -> bool:
@@ -197,8 +246,8 @@ def hold_lock(folder: Path) -> Iterator[None]:
             ) from error
         record = ProcessRecord.from_pid(os.getpid())
         stream.truncate()
-        json.dump(asdict(record) if record else {}, stream)
-        stream.flush()
+        with suppress(OSError):  # `runlane down` must work on a full disk.
+            os.write(descriptor, json.dumps(asdict(record) if record else {}).encode())
         try:
             yield
         finally:

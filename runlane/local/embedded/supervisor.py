@@ -1,14 +1,14 @@
 """The supervisor, which runs a local installation's servers and Runlane's own processes.
 
-It starts the servers, or takes over those that are still running. It restarts processes that crash, and
-finally stops everything in reverse order. The data stays on disk for the next start.
+It starts the servers, or takes over those that are still running. It restarts processes that crash or
+freeze, and finally stops everything in reverse order. The data stays on disk for the next start.
 """
 
 import asyncio
 import json
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, Self
@@ -21,6 +21,7 @@ from runlane.local.embedded.conda import Report
 from runlane.local.embedded.errors import ProcessDied, StackError
 from runlane.local.embedded.fork_server import ForkServer, fork_server_environment
 from runlane.local.embedded.garage import GarageStore
+from runlane.local.embedded.liveness import LivenessWatch, WatchedProcess
 from runlane.local.embedded.object_store import NanioStore
 from runlane.local.embedded.postgres import PostgresServer
 from runlane.local.embedded.process_monitor import ProcessMonitor, ProcessState, ProcessStatus, stop_leftover
@@ -28,7 +29,7 @@ from runlane.local.embedded.processes import ProcessSpec, format_log_tail, launc
 from runlane.local.embedded.selection import select_binaries
 from runlane.local.embedded.services import EmbeddedServer
 from runlane.local.embedded.shutdown import start_watchdog
-from runlane.local.embedded.state import StackState, hold_lock, is_port_free, prepare_folder
+from runlane.local.embedded.state import StackState, hold_lock, is_port_free, log_file, prepare_folder
 from runlane.local.embedded.temporal import TemporalServer
 from runlane.local.embedded.urls import StackUrls, environment_file, is_external
 from runlane.local.embedded.valkey import ValkeyServer
@@ -74,6 +75,7 @@ class Stack:
         env: Mapping[str, str],
         *,
         guarded: bool = False,
+        replaces_frozen: bool = False,
         preload: Sequence[str] = (),
         fork_server: ForkServer | None = None,
         report: Report = lambda _: None,
@@ -84,6 +86,7 @@ class Stack:
             env: Environment variables. A server that they configure as external is not started.
             guarded: Stop the servers if this process is killed. Otherwise they keep running, and the next
                 `open` takes them over.
+            replaces_frozen: Also restart a process that freezes, and not only one that exits.
             preload: Modules to import once in a fork server (Linux only). Processes that run one of them are
                 forked from it, so they start faster.
             fork_server: An existing fork server to use instead of starting one. It is left running.
@@ -105,9 +108,11 @@ class Stack:
                     stack.fork_server = fork_server
                 elif preload and sys.platform == "linux":
                     stack._start_fork_server(preload)
-                await stack._start_servers()
-                stack.export({})
-                yield stack
+                watch = LivenessWatch(stack.list_watched).run() if replaces_frozen else nullcontext({})
+                async with watch as variables:
+                    await stack._start_servers()
+                    stack.export(variables)
+                    yield stack
             finally:
                 await stack._close()
                 if stack.fork_server is not None and fork_server is None:
@@ -157,7 +162,7 @@ class Stack:
             )
 
     def log_path(self, name: str) -> Path:
-        return self.folder / "logs" / f"{name}.log"
+        return log_file(self.folder, name)
 
     async def start_process(self, spec: ProcessSpec) -> int:
         """Start and supervise a Runlane process, and return its PID once it is ready.
@@ -233,6 +238,11 @@ class Stack:
             if name not in self._services
         ]
         return external + [monitor.status() for monitor in self._monitors.values()]
+
+    def list_watched(self) -> list[WatchedProcess]:
+        """Return the running processes, for a `LivenessWatch`."""
+        owners = (*self._monitors.values(), self.fork_server)
+        return [process for owner in owners if owner and (process := owner.watch())]
 
     def _with_environment(self, spec: ProcessSpec) -> ProcessSpec:
         return replace(spec, env=self._env | self.environment() | dict(spec.env))

@@ -3,6 +3,7 @@
 import json
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
@@ -82,6 +83,16 @@ def running_environment(state_dir: Path) -> dict[str, str]:
 
     # The file survives a power cut, and is part of a copy that was made while Runlane ran.
     return values if any(each.is_alive() for each in StackState.load(state_dir).processes.values()) else {}
+
+
+def list_supervised(state_dir: Path) -> list[str]:
+    """Name the servers and processes that a local installation should be running, if it is not stopped."""
+    with suppress(StackError):
+        if running_environment(state_dir):
+            from runlane.local.embedded.state import StackState
+
+            return list(StackState.load(state_dir).processes)
+    return []
 
 
 def adopt_running_stack(state_dir: Path) -> None:
