@@ -21,6 +21,7 @@ import structlog
 
 from runlane.work.kinds import ProcessLimits
 from runlane.work.runner.isolation import MAX_BLOCKED_S, Isolation
+from runlane.work.runner.lock_stalls import LockStall, LockStallDetector
 from runlane.work.runner.output import OutputForwarder
 from runlane.work.runner.pool import ProcessPool
 from runlane.work.runner.process import ChildProcess, Submission, build_protocol_error
@@ -49,6 +50,7 @@ MAX_DRAINING: Final = 8
 _STALLED_SHARE: Final = 0.1  # Of its timeout, for which an attempt must have been stalled to be excused.
 _SATURATED_SHARE: Final = 0.75  # Of the time, for which an event loop must be busy to get help.
 _BLOCKS: Final = "blocked the event loop"
+_KEEPS_LOCK: Final = "kept Python's interpreter lock in a thread"
 _CONTAGIOUS_ERRORS: Final = {
     MemoryError.__name__: "its process, which it shared with other attempts, ran out of memory",
     asyncio.CancelledError.__name__: "something in its shared process cancelled it",
@@ -66,8 +68,8 @@ class Seat:
     is_exclusive: bool
     """Whether nothing that it has started may outlast its success."""
     output: OutputForwarder | None = None
-    stalled_by: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
-    """For how many seconds the attempts of each kind have blocked it."""
+    stalled_by: defaultdict[tuple[str, str], float] = field(default_factory=lambda: defaultdict(float))
+    """For how many seconds other attempts have blocked it, by their kind and the way in which they did."""
     beside_cancelled: str = ""
     """A kind whose leftovers were cancelled while it ran. It may be waiting for one of them in vain."""
     is_stopped: bool = False
@@ -89,6 +91,7 @@ class SharedProcess(ChildProcess):
     isolation: Isolation
     _file: IO[bytes]
     _board: ActivityBoard
+    _lock_stalls: LockStallDetector
 
     def __init__(self) -> None:
         super().__init__()
@@ -101,6 +104,7 @@ class SharedProcess(ChildProcess):
         self._timer: asyncio.TimerHandle | None = None
         self._checked = (time.monotonic(), 0.0)  # When, and how long the loop had been busy by then.
         self._counted_hold = (0.0, 0.0)  # When a blocking call began, and its seconds that are counted.
+        self._lock_stall: LockStall | None = None  # At the last check.
         self._is_replaced = False  # The worker has decided to kill it.
 
     def _open_descriptors(self) -> dict[str, int]:
@@ -110,6 +114,7 @@ class SharedProcess(ChildProcess):
             self._file = tempfile.TemporaryFile()  # noqa: SIM115
         self._file.truncate(ActivityBoard.SIZE)
         self._board = ActivityBoard(self._file.fileno())
+        self._lock_stalls = LockStallDetector(self._board)
         return {"board_fd": self._file.fileno()}
 
     def _close_descriptors(self) -> None:
@@ -153,10 +158,11 @@ class SharedProcess(ChildProcess):
 
     async def force_stop(self, item_id: UUID) -> None:
         for seat in self._find_seats(item_id)[:1]:
-            holder, held_s = self._read_hold()
-            if held_s >= CHECK_INTERVAL_S and holder:
-                self._count_blocked(holder, held_s)
-                self._replace(holder, _BLOCKS, excuses_culprit=holder is not seat)
+            culprit, stalled_s, reason = self._find_stall()
+            if stalled_s >= CHECK_INTERVAL_S and culprit:
+                if not self._lock_stall:
+                    self._count_hold(culprit, stalled_s)
+                self._replace(culprit, reason, excuses_culprit=culprit is not seat)
             else:
                 self._replace(seat, "did not stop when it was asked to")
         await self.kill()
@@ -175,7 +181,7 @@ class SharedProcess(ChildProcess):
             return seat.excuse
         if is_timed_out:
             if sum(seat.stalled_by.values()) >= _STALLED_SHARE * seat.timeout_s:
-                culprit, reason = max(seat.stalled_by, key=seat.stalled_by.__getitem__), _BLOCKS
+                culprit, reason = max(seat.stalled_by, key=seat.stalled_by.__getitem__)
             elif seat.beside_cancelled:
                 culprit, reason = seat.beside_cancelled, "failed with a task or a timer left running"
             else:
@@ -205,7 +211,7 @@ class SharedProcess(ChildProcess):
         if isinstance(message, SuccessMessage | FailureMessage):
             self._end_attempt(seat, message)
         elif isinstance(message, BlockedMessage):
-            self._count_blocked(seat, message.seconds)
+            self._count_hold(seat, message.seconds)
             self._counted_hold = (0.0, 0.0)
         elif isinstance(message, UnshareableMessage):
             reason = f"used {message.call}, which affects the whole process"
@@ -283,39 +289,52 @@ class SharedProcess(ChildProcess):
         since = self._board.read(ActivityBoard.HELD_SINCE)
         if not since > 0:
             return None, 0.0
+        since = max(since, self._lock_stalls.found_at)  # Until then, it was waiting for the interpreter lock.
         if since != self._counted_hold[0]:
             self._counted_hold = (since, 0.0)
         return self._seats.get(holder), max(time.monotonic() - since, 1e-9)  # type: ignore[call-overload]
 
-    def _count_blocked(self, holder: Seat, held_s: float) -> None:
+    def _find_stall(self) -> tuple[Seat | None, float, str]:
+        """Return whose code keeps the event loop from running the others, for how many seconds, and how."""
+        if stall := self._lock_stall:
+            return self._seats.get(stall.seat), stall.seconds, _KEEPS_LOCK
+        return *self._read_hold(), _BLOCKS
+
+    def _count_hold(self, holder: Seat, held_s: float) -> None:
         since, counted_s = self._counted_hold
-        seconds = max(0.0, held_s - counted_s)
         self._counted_hold = (since, held_s)
+        self._count_stall(holder, max(0.0, held_s - counted_s), _BLOCKS)
+
+    def _count_stall(self, culprit: Seat, seconds: float, reason: str) -> None:
         for seat in self._seats.values():
-            if seat is not holder:
-                seat.stalled_by[holder.kind] += seconds
-        if self.isolation.add_blocked_time(holder.kind, seconds):
-            self._close(holder, _BLOCKS)
+            if seat is not culprit:
+                seat.stalled_by[culprit.kind, reason] += seconds
+        if self.isolation.add_blocked_time(culprit.kind, seconds):
+            self._close(culprit, reason)
 
     def _check(self) -> None:
         """Look for a blocked or a saturated event loop, for as long as the process has attempts."""
         self._timer = None
         if not (self._seats and self.is_alive):
             self.is_saturated = False
+            self._lock_stall = None
             return
         checked_at, was_busy_s = self._checked
         now, busy_s = self._checked = (time.monotonic(), self._board.read(ActivityBoard.BUSY_S))
         self.is_saturated = busy_s - was_busy_s >= _SATURATED_SHARE * (now - checked_at)
-        holder, held_s = self._read_hold()
-        if held_s >= MAX_HOLD_S and holder:
-            self._count_blocked(holder, held_s)
-        elif held_s >= MAX_HOLD_S:
-            self._close(None, _BLOCKS)
+        self._lock_stall = self._lock_stalls.detect()
+        culprit, stalled_s, reason = self._find_stall()
+        if self._lock_stall and culprit:
+            self._count_stall(culprit, self._lock_stall.new_seconds, reason)
+        elif stalled_s >= MAX_HOLD_S and culprit:
+            self._count_hold(culprit, stalled_s)
+        elif stalled_s >= MAX_HOLD_S:
+            self._close(None, reason)
         # The other attempts are repeated elsewhere, and so is the one that blocks.
-        if holder and held_s >= MAX_STALL_S and self.is_closed and len(self._seats) > 1:
-            self._replace(holder, _BLOCKS, excuses_culprit=True)
+        if culprit and stalled_s >= MAX_STALL_S and self.is_closed and len(self._seats) > 1:
+            self._replace(culprit, reason, excuses_culprit=True)
             self._mark_lost()
-        elif held_s >= MAX_STALL_S and not holder:
+        elif stalled_s >= MAX_STALL_S and not culprit:
             self._mark_lost()
         self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._check)
 
@@ -331,7 +350,7 @@ class SharedProcess(ChildProcess):
     def _explain_crash(self) -> None:
         """Find the function that has crashed the process, or else narrow down which it may have been."""
         seats = list(self._seats.values())
-        holder, _ = self._read_hold()
+        holder, _, _ = self._find_stall()
         in_threads = [seat for seat in seats if self._board.read(ActivityBoard.threads(seat.number))]
         active = [*in_threads, holder] if holder and holder not in in_threads else in_threads
         if holder and all(seat.kind == holder.kind for seat in active):

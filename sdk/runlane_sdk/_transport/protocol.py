@@ -359,7 +359,8 @@ class ActivityBoard:
     """A small file in which a shared process shows whose code it is running.
 
     The worker can read it even while the process is blocked, and after it has crashed. It is an array of
-    floats: the fields below, and then two for each seat. Both sides use it through the descriptor `fd`.
+    floats: the fields below, two for each seat, the pulse's, and one for each thread ID, most of which are
+    holes in the file. Both sides use it through the descriptor `fd`.
     """
 
     HOLDER, HELD_SINCE, BUSY_S, IS_CLOSED, _FIRST_SEAT = range(5)
@@ -367,7 +368,12 @@ class ActivityBoard:
     `time.monotonic`, and 0 while the loop is idle. `BUSY_S` is the total time that the loop has been held."""
     NO_SEAT: Final = -1
     _FIELD: Final = struct.Struct("d")
-    SIZE: Final = (_FIRST_SEAT + 2 * MAX_SEATS) * _FIELD.size
+    PULSE: Final = _FIRST_SEAT + 2 * MAX_SEATS
+    """When a thread of the process, which wakes up every `PULSE_INTERVAL_S`, has last been able to run."""
+    PID: Final = PULSE + 1
+    PULSE_INTERVAL_S: Final = 0.1
+    SIZE: Final = PULSE * _FIELD.size
+    """Of the part that the process maps into its memory."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -385,6 +391,11 @@ class ActivityBoard:
     def threads(cls, seat: int) -> int:
         """Return the field with the number of other threads that are running a seat's code."""
         return cls._FIRST_SEAT + 2 * seat + 1
+
+    @classmethod
+    def thread_owner(cls, thread_id: int) -> int:
+        """Return the field that is one more than the seat for which a thread works, and otherwise 0."""
+        return cls.PID + thread_id
 
     def read(self, field: int) -> float:
         data = os.pread(self._fd, self._FIELD.size, field * self._FIELD.size)

@@ -46,6 +46,7 @@ from runlane_sdk.hooks import HOOKS, HookName, handle_hook_errors, run_hooks
 from runlane_sdk.runner import django, leftovers, ownership, sentry
 from runlane_sdk.runner.attempts import BaseAttempt, Channel
 from runlane_sdk.runner.ownership import OWNER, Belongings
+from runlane_sdk.runner.pulse import Pulse
 from runlane_sdk.runner.signals import ignore_stop_signals
 from runlane_sdk.runner.watchdog import list_children
 
@@ -57,6 +58,9 @@ _ARGUMENT_READERS: Final = 8
 _MIN_BLOCKED_S: Final = 0.1  # The same as asyncio's `slow_callback_duration`.
 _MAX_ORDINARY_CPU_S: Final = 0.25
 """A callback that computes for less than this, such as loading certificates, does not count as blocking."""
+_MAX_LOCK_WAKEUP_S: Final = 4 * sys.getswitchinterval()
+"""A thread that waits for the interpreter lock wakes up once per switch interval, or later on a busy host."""
+_MIN_RIVAL_SHARE: Final = 0.1  # Of the time, for which other threads must compute to explain such a wait.
 
 
 class SharedProcess:
@@ -76,6 +80,7 @@ class SharedProcess:
         self.handlers = handlers
         self.board = ActivityBoard(board_fd)
         self.fields = memoryview(mmap.mmap(board_fd, ActivityBoard.SIZE)).cast("d")  # Faster than `board`.
+        self.pulse = Pulse(self.board)
         self.argument_readers = ThreadPoolExecutor(_ARGUMENT_READERS, "runlane-arguments")
         self.attempts: set[_SharedAttempt] = set()
         self._by_item: dict[str, _SharedAttempt] = {}
@@ -91,6 +96,7 @@ class SharedProcess:
         self.loop.set_default_executor(ThreadPoolExecutor(MAX_SEATS, "asyncio"))
         self._watch_callbacks()
         ownership.install()
+        self.pulse.start()
         threading.Thread(target=self._listen, daemon=True).start()
         while not self._is_stopping:
             with suppress(SystemExit, KeyboardInterrupt):  # The task that raised it has failed with it.
@@ -178,6 +184,7 @@ class SharedProcess:
         fields = self.fields
         modules = len(sys.modules)
         usage = resource.getrusage(_THIS_THREAD)
+        process_cpu_s = time.process_time()
         fields[ActivityBoard.HOLDER] = attempt.seat if attempt else ActivityBoard.NO_SEAT
         fields[ActivityBoard.HELD_SINCE] = started_at = time.monotonic()
         try:
@@ -186,10 +193,28 @@ class SharedProcess:
             fields[ActivityBoard.HELD_SINCE] = 0
             seconds = time.monotonic() - started_at
             fields[ActivityBoard.BUSY_S] += seconds
-            if seconds >= _MIN_BLOCKED_S and _has_blocked(seconds, usage):
+            if seconds >= _MIN_BLOCKED_S and self._has_blocked(started_at, seconds, usage, process_cpu_s):
                 self._postpone_timers(seconds, owner)
                 if attempt and len(sys.modules) == modules:  # An import is slow only once.
                     attempt.notify(BlockedMessage(seconds=seconds))
+
+    def _has_blocked(
+        self, started_at: float, seconds: float, before: resource.struct_rusage, process_cpu_s: float
+    ) -> bool:
+        """Return whether a callback was slow because it computed or slept.
+
+        It is not to blame if the host was busy, or if another thread had the interpreter lock. The last two
+        arguments are the usage of this thread and of the process at `started_at`.
+        """
+        after = resource.getrusage(_THIS_THREAD)
+        cpu_s = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+        waited_s = seconds - cpu_s
+        wakeups = after.ru_nvcsw - before.ru_nvcsw
+        others_cpu_s = time.process_time() - process_cpu_s - cpu_s
+        has_rival = others_cpu_s >= _MIN_RIVAL_SHARE * waited_s or self.pulse.has_stopped_since(started_at)
+        if has_rival and cpu_s < _MIN_RIVAL_SHARE * seconds and waited_s <= wakeups * _MAX_LOCK_WAKEUP_S:
+            return False
+        return cpu_s >= _MAX_ORDINARY_CPU_S or (wakeups > 0 and waited_s >= _MIN_BLOCKED_S)
 
     def _postpone_timers(self, seconds: float, culprit: ownership.Owner | None) -> None:
         """Give the other attempts back the time that a call has blocked them.
@@ -202,14 +227,6 @@ class SharedProcess:
             if timer._context.get(OWNER) not in (None, culprit):
                 timer._when += seconds
         heapq.heapify(timers)
-
-
-def _has_blocked(seconds: float, before: resource.struct_rusage) -> bool:
-    """Return whether a callback was slow because it computed or slept, and not because the host was busy."""
-    after = resource.getrusage(_THIS_THREAD)
-    cpu_s = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-    has_slept = after.ru_nvcsw > before.ru_nvcsw
-    return cpu_s >= _MAX_ORDINARY_CPU_S or (has_slept and seconds - cpu_s >= _MIN_BLOCKED_S)
 
 
 class _SharedAttempt(BaseAttempt):
@@ -262,7 +279,10 @@ class _SharedAttempt(BaseAttempt):
         token = OWNER.set(self)
         self._count_thread(1)
         try:
-            with use_context(self._context, is_alone=False) if self._context else nullcontext():
+            with (
+                self._process.pulse.assign_thread(self.seat),
+                use_context(self._context, is_alone=False) if self._context else nullcontext(),
+            ):
                 yield
         finally:
             self._count_thread(-1)

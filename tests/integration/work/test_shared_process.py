@@ -28,6 +28,8 @@ pytestmark = pytest.mark.integration
 
 SHORT_GRACE = timedelta(milliseconds=300)
 ENDED = "SELECT count(ended_at) = cardinality($1::uuid[]) FROM work_attempts WHERE item_id = ANY($1)"
+KEEPS_LOCK = "The function kept Python's interpreter lock in a thread."
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux shows what each thread does.")
 _PROGRAMS: list[Program] = []
 
 
@@ -281,6 +283,72 @@ async def test_loop_that_stays_blocked_is_replaced(app: App, monkeypatch: pytest
         app.open()
         assert await app.outcomes(beside) == ["released", "done"]
         await app.runner.wait_for_log("disturb", 2)
+
+
+@needs_linux
+@pytest.mark.parametrize("how", ["regex", "c_call"])
+async def test_thread_that_keeps_the_lock_is_blamed_instead_of_the_attempt_on_the_loop(
+    app: App, how: str
+) -> None:
+    async with app.worker(stop_grace=SHORT_GRACE):
+        culprit = await app.start("use_thread", "thread", how=how)
+        beside = await app.start("charge")
+        assert [await app.outcomes(item) for item in (beside, culprit)] == [["released", "done"]] * 2
+    assert app.isolated == {"use_thread": KEEPS_LOCK}
+    assert "use_thread kept Python's interpreter lock" in await app.log_of(beside)
+
+
+@needs_linux
+async def test_thread_that_stalls_an_idle_loop_is_blamed_instead_of_an_idle_thread(app: App) -> None:
+    async with app.worker(stop_grace=SHORT_GRACE):
+        bystander = await app.start("wait_in_thread")
+        await app.start("use_thread", "thread", how="regex")
+        beside = await app.start("wait_briefly")
+        app.open("stall")
+        await until(lambda: app.isolated)
+        app.open()
+        assert [await app.outcomes(item) for item in (beside, bystander)] == [["released", "done"]] * 2
+    assert app.isolated == {"use_thread": KEEPS_LOCK}
+
+
+@needs_linux
+async def test_short_stalls_by_a_thread_add_up(app: App) -> None:
+    async with app.worker():
+        app.open("stall")
+        culprit = await app.add("use_thread", how="short_regexes")
+        await until(lambda: app.isolated)
+        app.open("unblock")
+        assert await app.outcomes(culprit) == ["done"]
+    assert app.isolated == {"use_thread": KEEPS_LOCK}
+
+
+@pytest.mark.parametrize("how", ["idle", "hashing", "python"])
+async def test_timeout_beside_a_thread_that_stalls_nothing_counts(app: App, how: str) -> None:
+    async with app.worker():
+        app.open("stall")
+        neighbour = await app.start("use_thread", "thread", how=how)
+        assert await app.outcomes(await app.add("wait_briefly"), "failed") == ["failed"]
+        app.open("unblock")
+        assert (await app.outcomes(neighbour), app.isolated) == (["done"], {})
+
+
+@pytest.mark.parametrize(("how", "thread"), [("regex", "idle"), ("block", "idle"), ("block", "hashing")])
+async def test_attempt_that_blocks_the_loop_cannot_blame_a_thread(app: App, how: str, thread: str) -> None:
+    async with app.worker(stop_grace=SHORT_GRACE):
+        app.open("stall")
+        neighbour = await app.start("use_thread", "thread", how=thread)
+        assert await app.outcomes(await app.disturb(how, "disturb_briefly"), "failed") == ["failed"]
+        assert await app.outcomes(neighbour) == ["released", "done"]
+    assert app.isolated == {"disturb_briefly": "The function blocked the event loop."}
+
+
+async def test_waiting_for_the_interpreter_lock_does_not_count_as_blocking(app: App) -> None:
+    async with app.worker():
+        app.open("stall")
+        neighbour = await app.start("use_thread", "thread", how="python")
+        await app.result(await app.add("read_files"))
+        app.open("unblock")
+        assert (await app.outcomes(neighbour), app.isolated) == (["done"], {})
 
 
 @pytest.mark.parametrize("how", ["block", "ignore_stop", "thread", "subprocess"])

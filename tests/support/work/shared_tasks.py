@@ -7,12 +7,14 @@ import asyncio
 import contextlib
 import ctypes
 import decimal
+import hashlib
 import io
 import logging
 import multiprocessing.pool
 import operator
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -91,6 +93,60 @@ async def wait_in_thread(folder: Path) -> None:
         block_until(folder / "gate")
 
     await asyncio.to_thread(run)
+
+
+@task(timeout="3s")
+async def charge(folder: Path) -> None:
+    """Be on the event loop, and without the interpreter lock, when a neighbour's thread takes it."""
+    if current_context().item.attempt == 1:
+        note(folder, "wait")
+        await wait_until(folder / "thread")
+        (folder / "stall").touch()
+        block_until(folder / "stalling")
+        await asyncio.sleep(600)
+
+
+def _match_slowly(length: int = 60) -> None:
+    re.match(r"(a+)+b", "a" * length)
+
+
+def _use_thread(folder: Path, how: str) -> None:
+    """Keep a thread busy, once the gate `stall` is open."""
+    (folder / "thread").touch()
+    block_until(folder / "stall")
+    (folder / "stalling").touch()
+    while not (folder / "unblock").exists():
+        match how:
+            case "regex":
+                _match_slowly()
+            case "short_regexes":
+                _match_slowly(23)
+            case "c_call":
+                ctypes.PyDLL(None).sleep(600)
+            case "hashing":  # It releases the lock.
+                hashlib.pbkdf2_hmac("sha256", b"", b"", 1_000_000)
+            case "python":
+                for _ in range(100_000):
+                    pass
+            case "idle":
+                time.sleep(0.5)
+
+
+@task(name="use_thread")
+async def use_thread(folder: Path, how: str) -> None:
+    note(folder, "thread")
+    if current_context().item.attempt == 1:
+        await asyncio.to_thread(_use_thread, folder, how)
+
+
+@task
+async def read_files(folder: Path) -> None:
+    """Give up the interpreter lock often. That is quick, unless a thread is waiting to take it."""
+    await wait_until(folder / "stalling")
+    for _ in range(10):
+        for _ in range(50):
+            folder.stat()  # noqa: ASYNC240
+        await asyncio.sleep(0)
 
 
 @task
@@ -208,6 +264,8 @@ async def _disturb(folder: Path, how: str, fails: bool = False) -> int:
             await asyncio.create_task(_exit())
         case "block":
             block_until(folder / "unblock")
+        case "regex":
+            _match_slowly()
         case "block_once":
             time.sleep(1.5)  # noqa: ASYNC251
         case "block_briefly":
