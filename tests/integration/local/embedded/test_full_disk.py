@@ -97,7 +97,7 @@ async def test_down_leaves_other_programs_alone(
     (path := folder.parent / output).parent.mkdir(parents=True, exist_ok=True)
     with (
         path.open("a") as log,
-        subprocess.Popen(SLEEPER.argv, stdout=log, start_new_session=is_daemon) as other,
+        subprocess.Popen(SLEEPER.argv, stdout=log, start_new_session=is_daemon) as other,  # noqa: ASYNC220
     ):
         try:
             assert list(StackState.load(folder).processes) == ["sleeper"]
