@@ -8,6 +8,7 @@ import atexit
 import copy
 import errno
 import gc
+import os
 import sys
 from collections.abc import Callable
 from functools import cache
@@ -187,12 +188,26 @@ def _app_for(command: str) -> typer.Typer:
     return reduced if reduced.registered_commands or reduced.registered_groups else app
 
 
+def _check_arguments(arguments: list[str]) -> None:
+    """Refuse an argument that is not UTF-8, unless it names a file, whose name can be any bytes."""
+    for argument in arguments:
+        try:
+            argument.encode()
+        except UnicodeEncodeError:
+            if not any(map(os.path.exists, (argument, argument.removeprefix("@")))):
+                message = (
+                    f"The argument {os.fsencode(argument)!r:.80} is not UTF-8. Convert it, as with iconv."
+                )
+                raise CommandError(message, ExitCode.USAGE) from None
+
+
 def main() -> None:
     """Run the CLI, and map its errors to an `ExitCode`."""
     gc.set_threshold(GC_THRESHOLD)
     atexit.register(gc.freeze)  # Collecting the imported modules at exit would take most of a second.
     try:
         check_packages()
+        _check_arguments(sys.argv[1:])
         _app_for(sys.argv[1] if len(sys.argv) > 1 else "")()
     except CommandError as error:
         print_error(error)
@@ -209,6 +224,10 @@ def main() -> None:
         failure = from_runlane_error(error)
         print_error(failure)
         raise SystemExit(failure.exit_code) from None
+    except (UnicodeDecodeError, UnicodeEncodeError) as error:  # From standard input, a file or a variable.
+        message = f"Some text is not valid {error.encoding} ({error.reason}). Check the command's input."
+        print_error(CommandError(message, ExitCode.USAGE))
+        raise SystemExit(ExitCode.USAGE) from None
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise

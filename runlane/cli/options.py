@@ -1,7 +1,6 @@
 """Options and argument parsers shared by several command groups."""
 
 import inspect
-import json
 import os
 import re
 import sys
@@ -16,6 +15,7 @@ import typer
 from runlane.cli.choices import choices
 from runlane.cli.client import Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
+from runlane.core.parsed_text import parse_json
 from runlane_sdk._values.durations import count_seconds
 
 DEFAULT_DEFINITION = "domain_discovery"
@@ -248,11 +248,11 @@ def parse_inputs(inputs: list[str]) -> Json:
         name, equals, value = text.partition("=")
         try:
             if text.lstrip().startswith("{"):
-                found |= json.loads(text)
+                found |= parse_json(text)
             elif not (equals and name.rstrip(":")):
                 raise ValueError("there is no NAME=")  # noqa: TRY301
             else:
-                found[name.removesuffix(":")] = json.loads(value) if name.endswith(":") else value
+                found[name.removesuffix(":")] = parse_json(value) if name.endswith(":") else value
         except ValueError as error:
             detail = f"--input expects NAME=TEXT, NAME:=JSON or a JSON object, but got {text!r}: {error}."
             raise CommandError(detail, ExitCode.USAGE) from None
@@ -271,7 +271,7 @@ def parse_pairs(flag: str, texts: list[str] | None) -> Iterator[tuple[str, objec
     """Like `split_pairs`, but decode the values that are valid JSON."""
     for key, text in split_pairs(flag, texts):
         try:
-            yield key, json.loads(text)
+            yield key, parse_json(text)
         except ValueError:
             yield key, text
 

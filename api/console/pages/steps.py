@@ -1,6 +1,5 @@
 """The selected step on a run's page, with its arguments, attempts and logs, and the actions on a step."""
 
-import json
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from textwrap import dedent
@@ -39,6 +38,7 @@ from api.jobs.schemas import JobQuery
 from api.runs import routes as rest
 from api.runs.schemas import RunDetail, SettleStep, StepCancelled, StepDetailQuery, StepRetried
 from api.schemas import ReasonRequest
+from runlane.core.parsed_text import parse_json
 from runlane.db.connection import encode_json
 from runlane.db.crud import require_found
 from runlane.registry.inspection.queries import Step
@@ -394,7 +394,7 @@ async def record_outcome(context: Context, run_id: UUID, step_id: str) -> Form:
 
     async def submit(body: _RecordedOutcome) -> Done:
         try:
-            result = json.loads(body.result)
+            result = parse_json(body.result)
         except ValueError as error:
             raise invalid_fields(
                 {"result": f"This is not JSON: {error}. Put a text in double quotes."}

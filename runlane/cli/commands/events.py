@@ -21,6 +21,7 @@ from runlane.cli.output import (
     print_rows,
 )
 from runlane.core.event_text import name_event, summarize_event
+from runlane.core.parsed_text import parse_json
 from runlane_sdk._values.text import shorten
 
 app = typer.Typer(no_args_is_help=True, help="List and publish events, and monitor their delivery.")
@@ -176,7 +177,7 @@ def emit(
 ) -> None:
     """Publish an event, which starts the workflows and tasks that subscribe to emitted:NAME."""
     try:
-        body = {"name": name, "data": json.loads(data)}
+        body = {"name": name, "data": parse_json(data)}
     except ValueError as error:
         message = f"The data is not JSON: {error}. Pass an object such as '{{\"order_id\": 7}}'."
         raise CommandError(message, ExitCode.USAGE) from None

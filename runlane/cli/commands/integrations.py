@@ -1,6 +1,5 @@
 """The `runlane integration` commands."""
 
-import json
 import sys
 import time
 from pathlib import Path
@@ -21,6 +20,7 @@ from runlane.cli.output import (
     print_list,
     print_result,
 )
+from runlane.core.parsed_text import parse_json
 
 app = typer.Typer(no_args_is_help=True, help="Send alerts to webhooks, chat, email and issue trackers.")
 
@@ -153,7 +153,7 @@ def _secrets(file: Path | None) -> Json:
     if str(file) == "-" and sys.stdin.isatty():
         note('Enter the secrets as {"name": "value"}, then press Ctrl-D:')
     try:
-        found = json.loads(sys.stdin.read() if str(file) == "-" else file.read_text())
+        found = parse_json(sys.stdin.read() if str(file) == "-" else file.read_text())
     except (OSError, ValueError) as error:
         raise CommandError(
             f"Cannot read secrets from {file}. Check that it is readable and contains valid JSON.",

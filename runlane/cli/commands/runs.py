@@ -62,6 +62,7 @@ from runlane.cli.run_selection import (
 )
 from runlane.cli.step_output import format_value, print_logs, print_step
 from runlane.core import names
+from runlane.core.parsed_text import parse_json
 
 app = typer.Typer(no_args_is_help=True, help="Start, watch and control runs of workflows and scans.")
 
@@ -683,7 +684,7 @@ def send_value(
 
 def _parse_json(text: str) -> object:
     try:
-        return json.loads(text)
+        return parse_json(text)
     except ValueError as error:
         detail = f"The value {text!r:.80} is not JSON: {error}. Put a text in double quotes."
         raise CommandError(detail, ExitCode.USAGE) from None

@@ -39,6 +39,7 @@ from runlane.cli.output import (
 )
 from runlane.core import names
 from runlane.core.escape_codes import strip_escape_codes
+from runlane.core.parsed_text import parse_json
 
 app = typer.Typer(
     no_args_is_help=True, help="Enqueue and manage background tasks. Each queued call is a work item."
@@ -347,8 +348,8 @@ def read_items(kind_or_file: str, payload: str | None, options: Mapping[str, obj
 
 def _parse_json(text: str, where: str) -> object:
     try:
-        return json.loads(text, parse_constant=_reject_constant)
-    except (ValueError, RecursionError) as error:
+        return parse_json(text, parse_constant=_reject_constant)
+    except ValueError as error:
         raise CommandError(f"{where} is not valid JSON: {error}", ExitCode.USAGE) from error
 
 

@@ -38,6 +38,17 @@ async def test_unusual_key_is_a_validation_error(caller: Caller, key: str) -> No
     assert_problem(response, 422, "request.invalid")
 
 
+@pytest.mark.parametrize(("escape", "status"), [("\\0", 422), ("\\ud800", 422), ("\\x01", 200)])
+async def test_yaml_definition_is_refused_only_for_unstorable_text(
+    caller: Caller, escape: str, status: int
+) -> None:
+    source = f'name: greet\njobs: {{one: {{run: "task:greet", config: {{name: "a{escape}"}}}}}}'
+
+    response = await caller.http.put("/v1/definitions", json={"definition": source})
+
+    assert response.status_code == status, response.text
+
+
 async def test_validation_errors_are_limited_to_fifty(caller: Caller) -> None:
     definition = {"name": "test", "jobs": {}} | {f"k{number}": 1 for number in range(2_000)}
     body = {"definition": definition, "scope": {"targets": ["01890000-0000-7000-8000-000000000000"]}}

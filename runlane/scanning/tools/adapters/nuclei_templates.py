@@ -87,7 +87,7 @@ def read_template(text: str) -> CustomTemplate:
     Raises:
         ValueError: The text is not a template, or it is one that runs code.
     """
-    document = load_document(text, "a nuclei template", MAX_TEMPLATE_BYTES)
+    document = load_document(text, "a nuclei template", MAX_TEMPLATE_BYTES, allows_nul=True)
     name, info = document.get("id"), document.get("info")
     if not isinstance(name, str) or not re.fullmatch("[A-Za-z0-9][A-Za-z0-9_-]{0,99}", name):
         raise ValueError(f"A template's 'id' must consist of letters, digits and hyphens, not {name!r:.100}")
