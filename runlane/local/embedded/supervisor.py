@@ -8,7 +8,7 @@ import asyncio
 import json
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, Self
@@ -108,8 +108,8 @@ class Stack:
                     stack.fork_server = fork_server
                 elif preload and sys.platform == "linux":
                     stack._start_fork_server(preload)
-                watch = LivenessWatch(stack.list_watched).run() if replaces_frozen else nullcontext({})
-                async with watch as variables:
+                watch = LivenessWatch(stack.list_watched if replaces_frozen else lambda: ())
+                async with watch.run() as variables:
                     await stack._start_servers()
                     stack.export(variables)
                     yield stack
