@@ -334,7 +334,8 @@ class SharedProcess(ChildProcess):
         if culprit and stalled_s >= MAX_STALL_S and self.is_closed and len(self._seats) > 1:
             self._replace(culprit, reason, excuses_culprit=True)
             self._mark_lost()
-        elif stalled_s >= MAX_STALL_S and not culprit:
+        # A thread of the application's own may be working for an attempt, which its timeout then ends.
+        elif stalled_s >= MAX_STALL_S and not (culprit or self._lock_stall):
             self._mark_lost()
         self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._check)
 
