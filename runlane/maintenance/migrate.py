@@ -205,7 +205,7 @@ def _apply_migrations(url: str) -> None:
     try:
         with _ALEMBIC_LOCK:
             command.upgrade(_config(url), "head")
-    except Exception as error:  # SQLAlchemy wraps the driver's errors in several unrelated classes.
+    except Exception as error:  # noqa: BLE001  # SQLAlchemy wraps the driver's errors in unrelated classes.
         cause: BaseException | None = error
         while cause and not isinstance(cause, DRIVER_ERRORS):
             cause = cause.__context__
