@@ -59,10 +59,16 @@ WITH details AS (
 UPDATE work_items SET arguments_hash = :hash WHERE workspace_id = :workspace_id AND id = :id
 """
 
-# Each has a table, its key, a column, and the path of a value in that column.
+# A task with a return annotation stored its result without tags, unless it was the step of a Python workflow.
+_MAY_TAG_RESULT = """(
+  SELECT bool_and(coalesce(k.spec ->> 'result_type', '') <> '' AND k.workflow = '') IS NOT TRUE
+  FROM work_items w JOIN work_kinds k ON k.name = w.kind
+  WHERE (w.workspace_id, w.id) = (t.workspace_id, t.item_id))"""
+
+# Each has a table, its key, a column, the path of a value in that column, and perhaps a condition.
 _VALUES = (
-    ("work_item_details", "workspace_id, item_id", "result", "{}"),
-    ("work_item_archive", "workspace_id, item_id", "details", "{result}"),
+    ("work_item_details", "workspace_id, item_id", "result", "{}", _MAY_TAG_RESULT),
+    ("work_item_archive", "workspace_id, item_id", "details", "{result}", _MAY_TAG_RESULT),
     ("jobs", "id", "result", "{}"),
     ("jobs", "id", "spec", "{element}"),
     ("jobs", "id", "spec", "{undone,element}"),
@@ -147,12 +153,29 @@ def _sort_sets(plain: Any, schemas: list[Any], models: dict[str, Any]) -> Any:
         return {key: _sort_sets(each, _find_fields(rules, key), models) for key, each in plain.items()}
     if not isinstance(plain, list):
         return plain
-    members = [_sort_sets(each, [rule.get("items") for rule in rules], models) for each in plain]
+    members = [_sort_sets(each, _find_members(rules, index), models) for index, each in enumerate(plain)]
     return sorted(members, key=json.dumps) if any(rule.get("uniqueItems") for rule in rules) else members
 
 
 def _find_fields(rules: list[dict[str, Any]], name: str) -> list[Any]:
     return [rule.get("properties", {}).get(name, rule.get("additionalProperties")) for rule in rules]
+
+
+def _find_members(rules: list[dict[str, Any]], index: int) -> list[Any]:
+    return [next(iter(rule.get("prefixItems", [])[index:]), rule.get("items")) for rule in rules]
+
+
+def _is_data(declared: list[dict[str, Any]]) -> bool:
+    """Return whether an annotation takes a `dict` or a `list`. Such a value has no tags, however it looks."""
+    is_annotated = all(rule.keys() & {"type", "anyOf", "oneOf", "$ref", "enum", "const"} for rule in declared)
+    return is_annotated and any(rule.get("type") in ("object", "array") for rule in declared)
+
+
+def parse(stored: str) -> Any:
+    """Parse the text of a `jsonb`, which spells a large float out. No version stored so large an integer."""
+    return json.loads(
+        stored, parse_int=lambda digits: int(digits) if -(2**63) <= int(digits) < 2**63 else float(digits)
+    )
 
 
 def convert_call(
@@ -165,9 +188,7 @@ def convert_call(
     given = {}
     for name, stored in payload.items():
         declared = _resolve(_find_fields(rules, name), models)
-        # A parameter that is annotated as a `dict` or a `list` has no tags, whatever its data looks like.
-        is_data = bool(declared) and all(rule.get("type") in ("object", "array") for rule in declared)
-        converted[name] = stored if is_data else convert_value(stored)
+        converted[name] = stored if _is_data(declared) else convert_value(stored)
         is_wrapped = isinstance(converted[name], dict) and converted[name].get(_TAG) == "snapshot"
         if name not in defaults:
             given[name] = converted[name].get("value") if is_wrapped else converted[name]
@@ -189,21 +210,22 @@ def _read_pages(statement: str) -> Iterator[Any]:
 
 def _convert_calls() -> None:
     for workspace_id, item_id, kind, key, *texts in _read_pages(_ITEMS):
-        changed, digest = convert_call(kind, *(json.loads(each or "[]") for each in texts))
+        changed, digest = convert_call(kind, *(parse(each or "[]") for each in texts))
         if digest:
             values = {"payload": json.dumps(changed), "hash": digest if key else None}
             op.get_bind().execute(text(_STORE_ITEM), {"workspace_id": workspace_id, "id": item_id, **values})
 
 
-def _convert_column(table: str, key: str, column: str, path: str) -> None:
+def _convert_column(table: str, key: str, column: str, path: str, condition: str = "true") -> None:
     value = f"({column} #> '{path}')::text"
     new = "CAST(CAST(:value AS text) AS jsonb)"
     names = key.split(", ")
     store = text(f"""
 UPDATE {table} SET {column} = {new if path == "{}" else f"jsonb_set({column}, '{path}', {new})"}
 WHERE {" AND ".join(f"{name} = :{name}" for name in names)}""")
-    for *keys, stored in _read_pages(f"SELECT {key}, {value} FROM {table} WHERE {value} {_HAS_TAG}"):
-        converted = json.dumps(convert_value(json.loads(stored)))
+    tagged = f"SELECT {key}, {value} FROM {table} t WHERE {value} {_HAS_TAG} AND {condition}"
+    for *keys, stored in _read_pages(tagged):
+        converted = json.dumps(convert_value(parse(stored)))
         op.get_bind().execute(store, {"value": converted, **dict(zip(names, keys, strict=True))})
 
 

@@ -5,8 +5,6 @@ It has three parts, and an interrupted upgrade completes when it is repeated:
 1. One transaction fences the database, so that no process can write. A refusal comes before that.
 2. Each missing migration is applied.
 3. One transaction hands the database to this version.
-
-Only `migrations/` knows what earlier versions stored.
 """
 
 import asyncio

@@ -134,6 +134,26 @@ def test_repeated_call_is_compared_by_value(changes, is_same):
     assert _has_same_arguments(item, {"arguments_hash": digest}) is is_same
 
 
+@task
+def pack(pair: tuple[set[int], int], document: dict | None, sizes) -> None: ...
+
+
+def test_sets_in_tuples_large_floats_and_optional_data_keep_their_meaning():
+    spec = pack.kind.spec
+    document = add_tags(date(2040, 1, 1))
+    stored = {"pair": [[8, 1, 10], 5], "document": document, "sizes": [10**22, 2**62, add_tags(Decimal(1))]}
+    sizes = [1e22, 2**62, Decimal(1)]
+
+    changed, digest = convert_call(
+        spec.name, MIGRATION["parse"](json.dumps(stored)), [], [spec.payload_schema]
+    )
+
+    assert changed.keys() == {"sizes"}
+    assert repr(restore_untyped(changed["sizes"])) == repr(sizes)
+    payload = pack.kind.dump(pack.kind.payload(pair=({8, 1, 10}, 5), document=document, sizes=sizes))
+    assert _has_same_arguments(build_item(spec, validate_payload(spec, payload)), {"arguments_hash": digest})
+
+
 def test_call_that_is_spelt_as_today_keeps_its_exact_digest():
     stored = STORED | {"amount": dump_untyped(Decimal(1)), "basket": {"items": [1, 10, 8]}, "day": "today"}
 

@@ -82,6 +82,17 @@ async def test_duplicate_does_not_start_before_the_caller_commits(queue: QueueHa
     assert claimed_ids(await queue.claim(5)) == first
 
 
+async def test_debounce_forgets_the_migrated_digest_of_the_arguments_that_it_replaces(
+    queue: QueueHarness,
+) -> None:
+    await queue.enqueue(debounced(1, 1))
+    await queue.pool.execute("UPDATE work_items SET arguments_hash = body_hash")
+
+    await queue.enqueue(debounced(2, 1))
+
+    assert await queue.pool.fetchval("SELECT arguments_hash FROM work_items") is None
+
+
 async def test_debounce_keeps_the_latest_payload_and_delay(queue: QueueHarness) -> None:
     first = await queue.add(debounced(1))
     assert await queue.add(debounced(2, hours=1)) == first
