@@ -113,8 +113,9 @@ def plan_step_cancellation(run: RunState, step_ids: Iterable[str]) -> list[StepS
     stops: dict[str, StepStop] = {}
     for step_id in step_ids:
         step = run.get_step(step_id)
-        has_started = run.live_jobs.get(step_id, _NO_JOBS).started > 0
-        stop = StepStop(step_id, awaits_started=has_started and spares_started(run, step))
+        stop = StepStop(
+            step_id, awaits_started=spares_started(run, step) and run.get_live_jobs(step).started > 0
+        )
         stops.setdefault(step_id, stop)
         flowing = [s.step_id for s in run.steps if s.is_open and s.is_flowing and step_id in s.needs]
         for dependent in [] if stop.awaits_started else plan_step_cancellation(run, flowing):
@@ -129,7 +130,7 @@ def plan_withdrawal(run: RunState) -> list[StepStop]:
     """
     withdrawn = []
     for step in list_unwanted(run.steps):
-        live = run.live_jobs.get(step.step_id, _NO_JOBS)
+        live = run.get_live_jobs(step)
         if live.retrying or live.unstarted or not (step.task and step.is_admitted):
             withdrawn.append(step.step_id)
     return plan_step_cancellation(run, withdrawn)
@@ -167,7 +168,7 @@ def _measure_progress(run: StopState) -> _Progress:
     has_saga = is_saga(run.steps)
     for step in list_stoppable(run):
         step_id = step.step_id
-        live = run.live_jobs.get(step_id, _NO_JOBS)
+        live = run.get_live_jobs(step)
         if step.task and (live.started or live.retrying):
             progress.started.add(step_id)
         if has_saga and step.is_admitted and not live.unstarted:

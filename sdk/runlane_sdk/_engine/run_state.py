@@ -116,6 +116,14 @@ class RunState:
     def get_step(self, step_id: str) -> Step:
         return next(step for step in self.steps if step.step_id == step_id)
 
+    def get_live_jobs(self, step: Step) -> LiveJobs:
+        """Return a step's unfinished jobs. A running step whose jobs were not loaded must not look idle."""
+        if step.status is not StepStatus.RUNNING:
+            return LiveJobs()
+        if step.step_id not in self.live_jobs:
+            raise LookupError(f"The live jobs of step {step.step_id!r} were not loaded.")
+        return self.live_jobs[step.step_id]
+
     @property
     def running(self) -> list[Step]:
         return [step for step in self.steps if step.status is StepStatus.RUNNING]

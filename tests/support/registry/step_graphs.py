@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from runlane_sdk._engine.run_state import StopState
+from runlane_sdk._engine.run_state import LiveJobs, StopState
 from runlane_sdk._engine.step_graph import Condition, Step, StepStatus
 
 
@@ -30,4 +30,6 @@ def undo(step_id: str, status: StepStatus = StepStatus.WAITING, **changes: Any) 
 
 def stop_state(steps: Sequence[Step], **fields: Any) -> StopState:
     """Build a run that has no live jobs and no children, unless `fields` has them."""
-    return StopState(steps, **{"live_jobs": {}, "children": {}, **fields})
+    """A running step has no live jobs, unless `live_jobs` says so."""
+    live_jobs = {step.step_id: LiveJobs() for step in steps} | fields.pop("live_jobs", {})
+    return StopState(steps, live_jobs=live_jobs, **{"children": {}, **fields})

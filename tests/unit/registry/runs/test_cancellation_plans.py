@@ -16,7 +16,14 @@ from runlane_sdk._engine.cancellation import (
     plan_step_cancellation,
     plan_withdrawal,
 )
-from runlane_sdk._engine.run_state import ChainState, LiveJobs, StopRequest, StopState, decide_run_end
+from runlane_sdk._engine.run_state import (
+    ChainState,
+    LiveJobs,
+    RunState,
+    StopRequest,
+    StopState,
+    decide_run_end,
+)
 from runlane_sdk._engine.step_graph import Condition, LooseEnds, RunVerb, Step, StepStatus
 from tests.support.registry.step_graphs import child_step, done, stop_state, task, undo
 
@@ -363,3 +370,10 @@ def test_cancelled_run_fails_if_the_outcome_of_its_pivot_is_unknown() -> None:
 
     assert decide_run_end(stop_state([ship])) is RunVerb.CANCEL
     assert decide_run_end(stop_state([replace(ship, has_unknown_outcome=True)])) is RunVerb.FAIL
+
+
+def test_state_without_live_jobs_is_not_taken_for_an_idle_one() -> None:
+    with pytest.raises(LookupError, match="'ship' were not loaded"):
+        plan_step_cancellation(RunState(IN_PIVOT.steps), ["ship"])
+    with pytest.raises(LookupError, match="'ship' were not loaded"):
+        plan_withdrawal(RunState([*IN_PIVOT.steps, task("card", status=FAILED)]))
