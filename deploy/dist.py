@@ -75,10 +75,10 @@ def license_rows() -> Iterator[str]:
 def ask_git_to_track(folder: Path) -> None:
     """Override a project's rules such as `*.whl`, because its lock file and its image need these files.
 
-    A `.gitignore` of the user's is left alone. One with only `*` is uv's, from an earlier version's build.
+    A `.gitignore` of the user's is left alone.
     """
     path = folder / ".gitignore"
-    if not path.exists() or path.read_text() == "*":
+    if not path.exists():
         names = "".join(f"!/{name}\n" for name in ("*.whl", "*.md", "LICENSE", "constraints.txt"))
         path.write_text(f"# Created by Runlane. Commit these files.\n{names}")
 

@@ -43,12 +43,11 @@ def test_queue_workers_lock_is_not_staged(tmp_path: Path) -> None:
         assert (descriptor is None, list_staged(tmp_path)) == (False, [])
 
 
-def test_wheels_are_staged_despite_the_projects_rule_and_an_earlier_build(tmp_path: Path) -> None:
+def test_wheels_are_staged_despite_the_projects_rule(tmp_path: Path) -> None:
     (tmp_path / "vendor").mkdir()
     for name, text in {
         ".gitignore": "*.whl",
         "a.whl": "",
-        "vendor/.gitignore": "*",
         "vendor/b.whl": "",
     }.items():
         (tmp_path / name).write_text(text)
