@@ -107,7 +107,7 @@ WHERE chain_id IS NOT NULL AND closed_at IS NULL GROUP BY 1, 2
 async def list_waiting(conn: Connection) -> list[WaitingWork]:
     """Return all unfinished work of the workspaces that are paused after a restore, oldest first in each."""
     waiting = await query.fetch_all(conn, _WAITING, WaitingWork, list(BUILT_IN))
-    steps = {}
+    steps: dict[str, list[str]] = {}
     for workspace_id, definition, run_ids in await conn.fetch(_OPEN_LOOPS):
         found = list_order_dependent(await read_definition(conn, workspace_id, definition))
         steps |= dict.fromkeys(run_ids, found)

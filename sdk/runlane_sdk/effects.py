@@ -143,6 +143,10 @@ class RunStart(BaseModel, frozen=True):
     """What has asked for the run. Its idempotency keys derive from this, so that they survive a restore."""
 
 
+def describe_other_call(key: str) -> str:
+    return f"The idempotency key {key!r} already belongs to a different work item. Use a new key."
+
+
 def encode_event(name: str, data: Fields) -> str:
     """Return an event's data as JSON. Raise `InvalidInput` (`work.event`) if the event is not valid."""
     if not re.fullmatch(EVENT_NAME, name):

@@ -35,8 +35,15 @@ from runlane_sdk._values.snapshots import detach_snapshot
 from runlane_sdk._values.untyped import check_task_size, dump_untyped
 from runlane_sdk._values.values import dump_plain
 from runlane_sdk.client import CANCEL, FIND_KEY, GET_ITEM, QUEUE_OVERRIDES, EnqueueOptions, ItemHandle
-from runlane_sdk.effects import REPEATED_DEPENDENCY, ArgsT, AttemptEffects, Function, ResultT
-from runlane_sdk.errors import InvalidInput, PermanentError, Skip, WorkFailed, is_skip
+from runlane_sdk.effects import (
+    REPEATED_DEPENDENCY,
+    ArgsT,
+    AttemptEffects,
+    Function,
+    ResultT,
+    describe_other_call,
+)
+from runlane_sdk.errors import ApiError, InvalidInput, PermanentError, Skip, WorkFailed, is_skip
 from runlane_sdk.handlers import (
     GET_RESULTS,
     CurrentItem,
@@ -53,6 +60,7 @@ from runlane_sdk.runner.step_payloads import read_step_payload
 from runlane_sdk.runs import ChildRef, RunHandle, StepRef, get_step_id
 from runlane_sdk.steps import GET_JOB_RESULTS, GET_LARGE_VALUE, GET_STEP, JobResult, Step, StepTask
 from runlane_sdk.testing._api import InlineApi
+from runlane_sdk.testing._chains import is_same_json
 from runlane_sdk.testing._runs import get_handler
 from runlane_sdk.testing._snoozes import InlineSnoozes
 from runlane_sdk.testing._starts import read_definition
@@ -413,13 +421,16 @@ class InlineQueue:
 
     def _attempt(self, kind: WorkHandler[Any], text: str, options: EnqueueOptions) -> ItemHandle[Any]:
         key = options.get("key", "")
+        payload = store(dump_plain(_parse_payload(text), "payload"))
         if key in self._keys and not options.get("release_key") and "debounce" not in options:
+            holder = self._items[self._keys[key]]
+            if holder.kind != kind.kind.name or not is_same_json(holder.payload, payload):
+                raise ApiError(describe_other_call(key), status=422, code="idempotency.body_mismatch")
             return ItemHandle(self._keys[key], self)
         dependencies: Sequence[Any] = options.get("after", ())
         after = [self._get_item(getattr(each, "id", each)) for each in dependencies]
         if len({each.id for each in after}) < len(after):
             raise InvalidInput(REPEATED_DEPENDENCY, code="work.dependency")
-        payload = store(dump_plain(_parse_payload(text), "payload"))
         check_task_size(to_json(payload, "payload"), "payload")
         item = self._add_item(kind, kind.kind.parse(json.dumps(payload)), payload, 1)
         ending: dict[str, object] = {"status": "cancelled", "reason": Skip.default_code}

@@ -8,7 +8,13 @@ from uuid import UUID
 
 from runlane_sdk._engine.advancement import ValueUndo
 from runlane_sdk._engine.linked_runs import MAX_UNREAD_VALUES, describe_full_queue, describe_other_value
+from runlane_sdk._engine.run_keys import digest_input
 from runlane_sdk.errors import ApiError
+
+
+def is_same_json(first: object, second: object) -> bool:
+    """Compare JSON values as the database does, in which 1 equals 1.0, but not true."""
+    return digest_input({}, {"": first}) == digest_input({}, {"": second})
 
 
 @dataclass(eq=False)
@@ -21,7 +27,7 @@ class SentValue:
     """The body that starts a new chain, if this one completes without reading the value."""
 
     def require_same(self, other: "SentValue") -> None:
-        if self.value != other.value:
+        if not is_same_json(self.value, other.value):
             raise ApiError(describe_other_value(self.step_id, self.key), status=409, code="step.received")
 
 

@@ -15,7 +15,7 @@ from runlane_sdk._values.json_schemas import list_schema_errors
 from runlane_sdk._values.round_trip import store
 from runlane_sdk._values.untyped import as_plain_json, wrap
 from runlane_sdk.errors import ApiError
-from runlane_sdk.testing._chains import InlineChain, SentValue
+from runlane_sdk.testing._chains import InlineChain, SentValue, is_same_json
 from runlane_sdk.testing._runs import InlineRun, InlineStep, Job, JobStatus, Outcome
 from runlane_sdk.testing._states import load_state, load_steps
 from runlane_sdk.testing._store import RunStore, World
@@ -158,7 +158,7 @@ def _queue_value(
 def _give_value(run: InlineRun, step: InlineStep, sent: SentValue) -> bool:
     value = sent.value
     if step.received:
-        if step.received.value != value:
+        if not is_same_json(step.received.value, value):
             raise build_conflict(f"Step '{step.id}' has already received another value.", "step.received")
         return False
     step.require_open()
@@ -166,7 +166,7 @@ def _give_value(run: InlineRun, step: InlineStep, sent: SentValue) -> bool:
         _get_waiting_job(step)
     for earlier in run.earlier_runs:
         received = earlier.steps[step.id].received
-        if received and received.value == value and _is_undone(earlier, step.id):
+        if received and is_same_json(received.value, value) and _is_undone(earlier, step.id):
             detail = (
                 f"Run '{earlier.id}' has already received this value for step '{step.id}', and has undone it."
             )

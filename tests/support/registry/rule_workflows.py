@@ -37,7 +37,7 @@ class Policy(BaseModel):
     rule: Rule
 
 
-def nest(levels, value=1):
+def nest(levels: int, value: object = 1) -> dict[str, object]:
     """Return the JSON of a `Policy` with so many levels of objects."""
     rule = {"type": "leaf", "value": value}
     for _ in range(levels - 2):

@@ -695,7 +695,12 @@ class Case:
         for step in map(self._steps.__getitem__, passed_over):
             assert step.condition is not Condition.ALWAYS, "Clean-up follows whatever has happened."
             if step.condition is Condition.FAILURE:
-                assert not failed & self._above[step.step_id], "Clean-up follows a failure or a refusal."
+                causes = failed & self._above[step.step_id]
+                assert all(self._steps[key].tool_id == "approval" for key in causes), (
+                    "Clean-up follows a failure."
+                )
+                has_begun = any(steps[key] in (StepStatus.COMPLETED, StepStatus.FAILED) for key in step.needs)
+                assert not (causes and has_begun), "Clean-up follows a refusal if what it needs has begun."
         if state.status is not RunStatus.COMPLETED:
             was_hindered = run.is_cancelled or run.is_stopped or run.request.from_step
             assert was_hindered or run.disturbed - set(self._undos.values()), "A healthy run completes."

@@ -17,6 +17,7 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 
 from runlane_sdk import (
+    ApiError,
     Client,
     InvalidInput,
     JobResult,
@@ -468,3 +469,16 @@ def test_sets_are_stored_in_one_order_and_lists_in_their_own() -> None:
     payload = tag.kind.payload.model_validate(arguments)
 
     assert tag.kind.dump(payload) == {"names": letters, "groups": [[1, 8]], "order": letters[::-1]}
+
+
+@pytest.mark.usefixtures("runlane_queue")
+def test_fixture_refuses_a_key_with_other_arguments() -> None:
+    @task(name="count")
+    def count(number: int) -> int:
+        return number
+
+    keyed = count.using(key="a")
+    assert keyed.enqueue(1).id == keyed.enqueue(number=1).id
+
+    with pytest.raises(ApiError, match="already belongs to a different work item"):
+        keyed.enqueue(2)

@@ -1,6 +1,6 @@
-"""The server judges in SQL which jobs a rerun keeps, and the fixture in Python. Both get the same cases."""
+"""The server judges sets of jobs in SQL, and the fixture in Python. Both get the same cases."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import pytest
@@ -26,6 +26,10 @@ class Case(NamedTuple):
     runs: list[dict[str, Outcome]]
     """For each run, all tasks that it must execute, and how they end."""
     request: Mapping[str, object] = FAILED
+    results: Sequence[object] = ()
+    """For each run, what its tasks return, if that is not `[1, 2, 3, 4]`."""
+    status: str | None = None
+    """How the last run ends."""
 
 
 CASES = {
@@ -86,6 +90,26 @@ CASES = {
         ],
         {"from_step": "undo"},
     ),
+    "an element that was missing gets its job": Case(
+        {"list": echo() | {"tolerance": 1, "for_each": "$input.parts"}, "each": EACH["each"]},
+        [
+            {"list 1": "complete", "list 2": "fail", "each 1": "fail"},
+            {"list 2": "complete", "each 1": "complete", "each 2": "complete"},
+        ],
+        status="completed",
+    ),
+    "no tolerance covers a result that is no list": Case(
+        EACH | {"each": EACH["each"] | {"tolerance": "100%"}},
+        [{"list": "complete"}],
+        results=[7],
+        status="failed",
+    ),
+    "a skipped element is skipped in the next fan-out": Case(
+        EACH | {"next": echo() | {"for_each": "each"}},
+        [{"list": "complete", "each 1": "skip", "each 2": "complete", "next 2": "complete"}],
+        results=[[1, 2]],
+        status="completed",
+    ),
 }
 
 
@@ -94,24 +118,48 @@ def engine(request: pytest.FixtureRequest, flow: Flow) -> LinkedEngine:
     return FlowLinkedEngine(flow) if request.param == "server" else InlineLinkedEngine()
 
 
-async def execute_tasks(engine: LinkedEngine, outcomes: Mapping[str, Outcome]) -> list[str]:
+async def execute_tasks(engine: LinkedEngine, outcomes: Mapping[str, Outcome], result: object) -> list[str]:
     """End the tasks of the latest run until it has no more, and return their names."""
     executed = []
     while tasks := await engine.claim():
         for task in tasks:
             name = f"{task.step_id} {task.element}" if task.element else task.step_id
             executed.append(name)
-            await engine.finish(task.id, outcomes.get(name, "complete"), [1, 2, 3, 4])
+            await engine.finish(task.id, outcomes.get(name, "complete"), result)
     return executed
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 async def test_rerun_executes_only_the_jobs_that_it_does_not_keep(engine: LinkedEngine, case: Case) -> None:
     await engine.save("order", case.steps)
-    await engine.start("order")
+    await engine.start("order", parts=[1, 2])
 
     for number, outcomes in enumerate(case.runs):
         if number:
             answer = await engine.post((await engine.list_runs())[-1].id, "rerun", **case.request)
             assert "run_id" in answer, answer
-        assert sorted(await execute_tasks(engine, outcomes)) == sorted(outcomes)
+        result = case.results[number] if case.results else [1, 2, 3, 4]
+        assert sorted(await execute_tasks(engine, outcomes, result)) == sorted(outcomes)
+    assert case.status in (None, (await engine.list_runs())[-1].status)
+
+
+@pytest.mark.parametrize(("outcome", "unknown"), [("complete", []), ("fail", ["ship"])])
+async def test_only_a_later_success_resolves_a_pivots_unknown_outcome(shop, outcome, unknown):
+    await shop.save("parcel", {"jobs": {"ship": echo() | {"pivot": True}}})
+    first = await shop.start("parcel")
+    await shop.do("ship", "crash")
+
+    rerun = await shop.rerun(first, failed=True, pivots=["ship"])
+    await shop.do("ship", outcome)
+
+    assert (await shop.get(rerun))["unknown_pivots"] == unknown
+
+
+@pytest.mark.parametrize(("second", "code"), [(1.0, None), (True, "step.received"), ("1", "step.received")])
+@pytest.mark.parametrize("repeat", [None, "add"])
+async def test_repeated_signal_is_compared_as_json(shop, repeat, second, code):
+    await shop.save("tally", {"jobs": {"click": {"run": "receive"}, "add": echo("click")}}, repeat=repeat)
+    run_id = await shop.start("tally")
+    await shop.post(run_id, "steps/click/send", value=1, key="a")
+
+    assert (await shop.post(run_id, "steps/click/send", value=second, key="a")).get("code") == code
