@@ -13,7 +13,7 @@ from tests.replay.sandbox import SANDBOX
 from tests.support.paths import ROOT
 from workflows.registration import WORKFLOWS
 
-DISPATCH_MODULES = {"workflows.dispatcher", "workflows.progress", "workflows.policies"}
+DISPATCH_MODULES = {"workflows.dispatcher", "workflows.display", "workflows.progress", "workflows.policies"}
 SANDBOXED = {
     "RunWorkflow": DISPATCH_MODULES | {"workflows.scan_steps", "workflows.timeline"},
     "StepShard": DISPATCH_MODULES,

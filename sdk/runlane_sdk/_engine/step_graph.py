@@ -133,6 +133,8 @@ class Step:
     @property
     def is_stopped_at_work(self) -> bool:
         """For a failed or cancelled step, whether it had begun to do work, as opposed to waiting."""
+        if self.tool_id == WorkflowTool.WAIT:  # A timer fails only if it was given no valid time.
+            return self.status is StepStatus.FAILED
         has_begun = self.status is StepStatus.FAILED or self.jobs_total > 0
         return has_begun and (self.runs_code or self.is_scan) and not self.is_unanswered
 

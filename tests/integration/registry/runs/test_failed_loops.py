@@ -196,6 +196,15 @@ async def test_loop_whose_wait_has_expired_frees_its_key(server):
     assert (await server.click("3"))["is_started"]
 
 
+async def test_timer_without_a_valid_time_is_a_failure(shop):
+    pause = {"run": "wait", "needs": ["click"], "config": {"until": "click"}}
+    await shop.save("cart", ACCOUNT, jobs=ACCOUNT["jobs"] | {"pause": pause, "add": echo("pause")})
+
+    run_id = (await shop.click("no time"))["run_id"]
+
+    assert (await shop.get(run_id))["holds_key"]
+
+
 async def test_failed_child_frees_its_key(shop):
     await shop.save("cart", ACCOUNT)
     await shop.save("visit", {"inputs": {"customer": "string"}, "jobs": {"shop": call("cart")}})
