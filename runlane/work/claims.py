@@ -73,27 +73,109 @@ cached. A plan made for an empty queue must also serve the next burst, so index 
 
 _EXTRA_CANDIDATES: Final = 8
 """Extra candidates to read, in case other workers are claiming some of them."""
-_IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
-"""SQL condition: item `w` may be quarantined if one more worker dies while running it."""
-
-_SUCCESSORS: Final = f"successors AS MATERIALIZED ({successors_sql('$worker')})"
+_SUSPECT_LOSSES: Final = MAX_LOSSES - 1
+"""An item with this many losses may be quarantined if one more worker dies while running it."""
 
 _LOOP: Final = parking.Loop("work claims")
 _IS_NOT_PARKED: Final = parking.is_due_sql(_LOOP, "w.id")
-_IS_EXPIRED: Final = f"""{running_sql("w")} AND lease_expires_at < statement_timestamp() - $grace::interval
-  AND {_IS_NOT_PARKED}"""
+
+# `running_sql` looks redundant, but without it the planner assumes on an idle queue that a third of all items
+# have expired. Index: work_items_leases.
+_IS_EXPIRED: Final = f"{running_sql('w')} AND lease_expires_at < statement_timestamp() - $grace::interval"
 
 _QUARANTINE_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row died while running this item."
 
-# Recovers items whose leases expired more than $grace ago. The consecutive losses are the latest
-# attempts that are known to have started. `running_sql` looks redundant, but without it the planner assumes
-# on an idle queue that a third of all items have expired. Index: work_items_leases.
-# Locking returns an item's newest version, which may belong to a claim that committed after this statement's
-# snapshot. That claim's attempt is invisible and would stay open, so the subquery leaves the item for later.
-_RECOVER_EXPIRED: Final = f"""
+
+def _is_eligible_sql(has_limits: bool) -> str:
+    built_in = ", ".join(f"'{kind.name}'" for kind in BUILT_IN_KINDS)
+    return f"""w.kind = ANY($kinds::text[]) AND ($worker = ANY(w.refused_by)) IS NOT TRUE
+  AND ($overridden::text[] = '{{}}'
+    OR NOT ARRAY[w.kind || '/', w.kind || '/' || w.workspace_id] && $overridden)
+  AND {is_reserved_sql("w", "successors")} IS NOT TRUE
+  AND ({is_held_sql("w.workspace_id")} AND w.kind NOT IN ({built_in})) IS NOT TRUE
+  AND {has_paused_run_sql("w")} IS NOT TRUE AND {_IS_NOT_PARKED}
+  AND {limits.HAS_CAPACITY if has_limits else "true"} AND {has_no_predecessor_sql("w")}"""
+
+
+def _rank_sql(is_eligible: str) -> str:
+    """Build the subqueries that end with `ranked`, the candidates of a claim.
+
+    An item's `queue_place` is the number of items that its queue will be running once the item has started.
+    Its `place` is the same number for its workspace. The lowest goes first.
+
+    A workspace's second item comes after the first item of every workspace that is no busier. `shares` uses
+    this to avoid reading items that cannot be among the candidates.
+    """
+    is_ready = f"{runnable_sql('w')} AND w.run_after <= statement_timestamp() AND {is_eligible}"
+    is_due = f"{is_ready} AND (NOT w.losses >= {_SUSPECT_LOSSES} OR w.id = (SELECT id FROM suspect))"
+    # A worker runs at most one item that is suspected of crashing workers. Items that were lost together
+    # would otherwise be claimed together again, and all be quarantined because of one.
+    # Index: work_items_lost.
+    # `queues` steps from one workspace's first due item to the next workspace's. A skip scan passes over
+    # delayed items. Index: work_items_runnable.
+    return f"""
+suspects AS MATERIALIZED (
+  SELECT * FROM work_items w WHERE w.losses >= {_SUSPECT_LOSSES} AND w.ended_at IS NULL
+), suspect AS (
+  SELECT w.id FROM suspects w WHERE {is_ready} AND w.lane = ANY($queues::text[])
+    AND NOT EXISTS (SELECT FROM suspects WHERE status = '{WorkStatus.RUNNING}' AND worker = $worker)
+  ORDER BY w.id LIMIT 1
+), queues AS (
+  SELECT n.* FROM unnest($queues::text[]) AS q (lane), LATERAL (
+    SELECT w.lane, w.workspace_id, w.priority, w.run_after, w.id FROM work_items w
+    WHERE w.lane = q.lane AND {is_due}
+    ORDER BY w.workspace_id, w.priority DESC, w.run_after, w.id LIMIT 1
+  ) AS n
+  UNION ALL
+  SELECT n.* FROM queues q, LATERAL (
+    SELECT w.lane, w.workspace_id, w.priority, w.run_after, w.id FROM work_items w
+    WHERE w.lane = q.lane AND w.workspace_id > q.workspace_id AND {is_due}
+    ORDER BY w.workspace_id, w.priority DESC, w.run_after, w.id LIMIT 1
+  ) AS n
+), heads AS (
+  SELECT DISTINCT ON (workspace_id) * FROM queues ORDER BY workspace_id, run_after, id
+), busy AS MATERIALIZED (
+  SELECT workspace_id, lane, count(*)::int AS items FROM work_items w
+  WHERE {running_sql("w")} AND w.kind = ANY($kinds::text[]) GROUP BY workspace_id, lane
+), chosen AS (
+  SELECT h.workspace_id,
+    coalesce((SELECT sum(items) FROM busy b WHERE b.workspace_id = h.workspace_id), 0) AS running,
+    coalesce(array_position($recent_workspaces::uuid[], h.workspace_id), 0) AS recency
+  FROM heads h ORDER BY running, recency, h.run_after, h.id LIMIT $candidates::bigint
+), shares AS (
+  SELECT *, $candidates::bigint + 1 - count(*) OVER (ORDER BY running) AS max_items FROM chosen
+), ranked AS MATERIALIZED (
+  SELECT c.workspace_id, c.recency, i.id, i.run_after, i.kind, i.limit_key, c.running + row_number() OVER (
+      PARTITION BY c.workspace_id ORDER BY i.queue_place, i.queue_recency, i.run_after, i.id) AS place
+  FROM shares c, unnest($queues::text[]) AS q (lane), LATERAL (
+    SELECT w.id, w.run_after, w.kind, w.limit_key,
+      (SELECT coalesce(array_position($recent_queues::text[], c.workspace_id || '/' || q.lane), 0))
+        AS queue_recency,
+      coalesce((SELECT items FROM busy b WHERE b.workspace_id = c.workspace_id AND b.lane = q.lane), 0)
+        + row_number() OVER (ORDER BY w.priority DESC, w.run_after, w.id ROWS UNBOUNDED PRECEDING)
+        AS queue_place
+    FROM work_items w WHERE w.lane = q.lane AND w.workspace_id = c.workspace_id AND {is_due}
+    ORDER BY w.priority DESC, w.run_after, w.id LIMIT c.max_items
+  ) AS i
+  ORDER BY place, c.recency, i.run_after, i.id LIMIT $candidates::bigint
+)"""
+
+
+def _claim_sql(*, has_limits: bool) -> str:
+    """Build the statement that recovers expired items (`lost` to `errors`) or claims items (from `taken`).
+
+    It cannot see the items it recovers, which may be first in line. So if it recovers any, it claims nothing
+    and the caller runs it again.
+    """
+    # Locking returns an item's newest version, which may belong to a claim that committed after this
+    # statement's snapshot. That claim's attempt is invisible and would stay open, so the subquery in `lost`
+    # leaves the item for later.
+    # In `classified`, the consecutive losses are the latest attempts that are known to have started.
+    return f"""
+WITH RECURSIVE {f"{limits.USAGE}, {limits.RECORD_STARTS}," if has_limits else ""}
 lost AS MATERIALIZED (
   SELECT workspace_id, id, attempt, losses, lease_expires_at, is_unrepeatable FROM work_items w
-  WHERE {_IS_EXPIRED} AND (id = ANY($only::uuid[])) IS NOT FALSE
+  WHERE {_IS_EXPIRED} AND {_IS_NOT_PARKED} AND (id = ANY($only::uuid[])) IS NOT FALSE
     AND (SELECT true FROM work_attempts a
          WHERE a.workspace_id = w.workspace_id AND a.item_id = w.id AND a.attempt = w.attempt)
   ORDER BY lease_expires_at LIMIT $max_recovered::bigint FOR NO KEY UPDATE SKIP LOCKED
@@ -133,92 +215,10 @@ lost AS MATERIALIZED (
 ), errors AS (
   UPDATE work_item_details d SET last_error = l.error
   FROM letters l WHERE d.workspace_id = l.workspace_id AND d.item_id = l.item_id
-)
-"""
-
-
-def _is_eligible_sql(has_limits: bool) -> str:
-    built_in = ", ".join(f"'{kind.name}'" for kind in BUILT_IN_KINDS)
-    return f"""w.kind = ANY($kinds::text[]) AND ($worker = ANY(w.refused_by)) IS NOT TRUE
-  AND ($overridden::text[] = '{{}}'
-    OR NOT ARRAY[w.kind || '/', w.kind || '/' || w.workspace_id] && $overridden)
-  AND {is_reserved_sql("w", "successors")} IS NOT TRUE
-  AND ({is_held_sql("w.workspace_id")} AND w.kind NOT IN ({built_in})) IS NOT TRUE
-  AND {has_paused_run_sql("w")} IS NOT TRUE AND {_IS_NOT_PARKED}
-  AND {limits.HAS_CAPACITY if has_limits else "true"} AND {has_no_predecessor_sql("w")}"""
-
-
-# The first due item of the next workspace in queue `q.lane`. A skip scan passes over delayed items.
-# Index: work_items_runnable.
-def _next_head_sql(condition: str) -> str:
-    return f"""
-SELECT w.lane, w.workspace_id, w.priority, w.run_after, w.id FROM work_items w
-WHERE w.lane = q.lane AND {condition}
-ORDER BY w.workspace_id, w.priority DESC, w.run_after, w.id LIMIT 1
-"""
-
-
-def _rank_sql(*, has_limits: bool) -> str:
-    """Build the subqueries that end with `ranked`, the candidates of a claim.
-
-    An item's `queue_place` is the number of items that its queue will be running once the item has started.
-    Its `place` is the same number for its workspace. The lowest goes first.
-
-    A workspace's second item comes after the first item of every workspace that is no busier. `shares` uses
-    this to avoid reading items that cannot be among the candidates.
-    """
-    is_ready = f"""{runnable_sql("w")} AND w.run_after <= statement_timestamp()
-  AND {_is_eligible_sql(has_limits)}"""
-    is_due = f"{is_ready} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
-    # A worker runs at most one item that is suspected of crashing workers. Items that were lost together
-    # would otherwise be claimed together again, and all be quarantined because of one.
-    # Index: work_items_lost.
-    return f"""
-{_SUCCESSORS}, suspects AS MATERIALIZED (
-  SELECT * FROM work_items w WHERE {_IS_SUSPECT} AND w.ended_at IS NULL
-), suspect AS (
-  SELECT w.id FROM suspects w WHERE {is_ready} AND w.lane = ANY($queues::text[])
-    AND NOT EXISTS (SELECT FROM suspects WHERE status = '{WorkStatus.RUNNING}' AND worker = $worker)
-  ORDER BY w.id LIMIT 1
-), queues AS (
-  SELECT n.* FROM unnest($queues::text[]) AS q (lane), LATERAL ({_next_head_sql(is_due)}) AS n
-  UNION ALL
-  SELECT n.* FROM queues q, LATERAL ({_next_head_sql(f"w.workspace_id > q.workspace_id AND {is_due}")}) AS n
-), heads AS (
-  SELECT DISTINCT ON (workspace_id) * FROM queues ORDER BY workspace_id, run_after, id
-), busy AS MATERIALIZED (
-  SELECT workspace_id, lane, count(*)::int AS items FROM work_items w
-  WHERE {running_sql("w")} AND w.kind = ANY($kinds::text[]) GROUP BY workspace_id, lane
-), chosen AS (
-  SELECT h.workspace_id,
-    coalesce((SELECT sum(items) FROM busy b WHERE b.workspace_id = h.workspace_id), 0) AS running,
-    coalesce(array_position($recent_workspaces::uuid[], h.workspace_id), 0) AS recency
-  FROM heads h ORDER BY running, recency, h.run_after, h.id LIMIT $candidates::bigint
-), shares AS (
-  SELECT *, $candidates::bigint + 1 - count(*) OVER (ORDER BY running) AS max_items FROM chosen
-), ranked AS MATERIALIZED (
-  SELECT c.workspace_id, c.recency, i.id, i.run_after, i.kind, i.limit_key, c.running + row_number() OVER (
-      PARTITION BY c.workspace_id ORDER BY i.queue_place, i.queue_recency, i.run_after, i.id) AS place
-  FROM shares c, unnest($queues::text[]) AS q (lane), LATERAL (
-    SELECT w.id, w.run_after, w.kind, w.limit_key,
-      (SELECT coalesce(array_position($recent_queues::text[], c.workspace_id || '/' || q.lane), 0))
-        AS queue_recency,
-      coalesce((SELECT items FROM busy b WHERE b.workspace_id = c.workspace_id AND b.lane = q.lane), 0)
-        + row_number() OVER (ORDER BY w.priority DESC, w.run_after, w.id ROWS UNBOUNDED PRECEDING)
-        AS queue_place
-    FROM work_items w WHERE w.lane = q.lane AND w.workspace_id = c.workspace_id AND {is_due}
-    ORDER BY w.priority DESC, w.run_after, w.id LIMIT c.max_items
-  ) AS i
-  ORDER BY place, c.recency, i.run_after, i.id LIMIT $candidates::bigint
-)"""
-
-
-# The statement cannot see the items it recovers, which may be first in line. So if it recovers any, it claims
-# nothing and the caller runs it again.
-def _claim_sql(*, has_limits: bool) -> str:
-    return f"""
-WITH RECURSIVE {f"{limits.USAGE}, {limits.RECORD_STARTS}," if has_limits else ""} {_RECOVER_EXPIRED},
-{_rank_sql(has_limits=has_limits)}, taken AS MATERIALIZED (
+), successors AS MATERIALIZED (
+  {successors_sql("$worker")}
+), {_rank_sql(_is_eligible_sql(has_limits))},
+taken AS MATERIALIZED (
   SELECT w.workspace_id, w.id, r.place, r.recency FROM {limits.ADMITTED if has_limits else "ranked"} r
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
   WHERE {row_allows_sql(WorkVerb.CLAIM)} AND w.run_after <= statement_timestamp()
@@ -255,8 +255,10 @@ ORDER BY c.place, c.recency, c.run_after, c.id
 _CLAIM: Final = _claim_sql(has_limits=False)
 _CLAIM_WITH_LIMITS: Final = _claim_sql(has_limits=True)
 _CANDIDATES: Final = f"""
-WITH RECURSIVE {limits.USAGE}, {_rank_sql(has_limits=True)}
-(SELECT id FROM work_items w WHERE {_IS_EXPIRED} ORDER BY lease_expires_at LIMIT $max_recovered::bigint)
+WITH RECURSIVE {limits.USAGE}, successors AS MATERIALIZED ({successors_sql("$worker")}),
+{_rank_sql(_is_eligible_sql(has_limits=True))}
+(SELECT id FROM work_items w WHERE {_IS_EXPIRED} AND {_IS_NOT_PARKED}
+ ORDER BY lease_expires_at LIMIT $max_recovered::bigint)
 UNION ALL SELECT id FROM ranked
 """
 
@@ -339,9 +341,11 @@ def _recovery_event(row: Record) -> Envelope:
 def _next_due_sql(*, has_limits: bool) -> str:
     is_waiting = f"""
 {runnable_sql("w")} AND w.lane = ANY($queues::text[]) AND {_is_eligible_sql(has_limits)} AND NOT (
-  {_IS_SUSPECT} AND EXISTS (
-    SELECT FROM work_items w WHERE {running_sql("w")} AND {_IS_SUSPECT} AND w.worker = $worker))"""
-    return f"""WITH {_SUCCESSORS}{f", {limits.USAGE}" if has_limits else ""}
+  w.losses >= {_SUSPECT_LOSSES} AND EXISTS (
+    SELECT FROM work_items w
+    WHERE {running_sql("w")} AND w.losses >= {_SUSPECT_LOSSES} AND w.worker = $worker))"""
+    return f"""
+WITH successors AS MATERIALIZED ({successors_sql("$worker")}){f", {limits.USAGE}" if has_limits else ""}
 SELECT CASE
   WHEN EXISTS (SELECT 1 FROM work_items w WHERE {is_waiting} AND w.run_after <= statement_timestamp())
   THEN interval '0'
