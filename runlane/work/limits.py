@@ -16,12 +16,12 @@ from runlane.db.connection import Connection
 from runlane.work.kinds import AnyKind
 from runlane.work.model import ClaimRef, WorkClaimRequest
 from runlane.work.registry import merge_limits, parse_rate
-from runlane.work.states import is_stopping_sql, running_sql
+from runlane.work.states import running_sql
 from runlane_sdk.kinds import Limit
 
 # `free` is the number of items that a group may still start. A worker finds the running items of kinds that
-# it has not loaded by their `held_limits`. Indexes: work_items_leases, work_items_stopping,
-# work_starts_expiry.
+# it has not loaded by their `held_limits`. A cancelled attempt may still be running, so it keeps its
+# place until `stopping_until`. Indexes: work_items_leases, work_items_stopping, work_starts_expiry.
 USAGE: Final = f"""
 rules AS MATERIALIZED (
   SELECT * FROM jsonb_to_recordset($rules::jsonb)
@@ -37,7 +37,7 @@ rules AS MATERIALIZED (
     WHERE {running_sql("w")} AND (w.kind = ANY(r.kinds) OR r.name = ANY(w.held_limits))
     UNION ALL
     SELECT workspace_id, limit_key, NULL FROM work_items w
-    WHERE {is_stopping_sql("w")} AND (w.kind = ANY(r.kinds) OR r.name = ANY(w.held_limits))
+    WHERE w.stopping_until > statement_timestamp() AND (w.kind = ANY(r.kinds) OR r.name = ANY(w.held_limits))
     UNION ALL
     SELECT workspace_id, limit_key, expires_at FROM work_starts s
     WHERE s.limit_name = r.name AND s.expires_at > statement_timestamp()
@@ -49,21 +49,20 @@ rules AS MATERIALIZED (
 )
 """
 
-# Ids ascend in the order of enqueuing. The first unfinished item at or after `w`'s key has that key, because
-# `w` does. With `=`, the planner could read the primary key instead. Index: work_items_order.
-_IS_FIRST_OF_KEY: Final = """w.id = (
-  SELECT e.id FROM work_items e
-  WHERE e.limit_key IS NOT NULL AND e.ended_at IS NULL
-    AND (e.limit_key, e.workspace_id, e.kind) >= (w.limit_key, w.workspace_id, w.kind)
-  ORDER BY e.limit_key, e.workspace_id, e.kind, e.id LIMIT 1)"""
-
-HAS_CAPACITY: Final = f"""
+# In an ordered group, only the first item of a key may start. Ids ascend in the order of enqueuing.
+# The first unfinished item at or after `w`'s key has that key, because `w` does. With `=`, the planner could
+# read the primary key instead. Index: work_items_order.
+HAS_CAPACITY: Final = """
 CASE
   WHEN (w.workspace_id, w.kind) IN (SELECT workspace_id, kind FROM exhausted WHERE NOT is_keyed) THEN false
   WHEN (w.workspace_id, w.kind, coalesce(w.limit_key, 0))
     IN (SELECT workspace_id, kind, limit_key FROM exhausted WHERE is_keyed) THEN false
   WHEN w.limit_key IS NOT NULL AND w.kind IN (SELECT kind FROM members WHERE is_ordered)
-    THEN {_IS_FIRST_OF_KEY}
+    THEN w.id = (
+      SELECT e.id FROM work_items e
+      WHERE e.limit_key IS NOT NULL AND e.ended_at IS NULL
+        AND (e.limit_key, e.workspace_id, e.kind) >= (w.limit_key, w.workspace_id, w.kind)
+      ORDER BY e.limit_key, e.workspace_id, e.kind, e.id LIMIT 1)
   ELSE true
 END
 """

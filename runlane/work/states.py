@@ -10,6 +10,7 @@ from typing import Final, Literal
 
 from runlane.core.names import RUN_PREFIX
 from runlane.core.state_machine import StateMachine
+from runlane.db.status_guards import source_statuses_sql
 from runlane_sdk.errors import Skip
 from runlane_sdk.snoozes import SnoozeLimitReached
 
@@ -88,8 +89,7 @@ INTERRUPTED_ERROR: Final = (
 
 def allows_sql(verb: WorkVerb, alias: str = "work_items") -> str:
     """Build a SQL condition that is true if a work item's status allows the action `verb`, such as cancel."""
-    statuses = ", ".join(f"'{status}'" for status in WORK_ITEMS.source_statuses(verb))
-    return f"{alias}.status IN ({statuses})"
+    return f"{alias}.status IN ({source_statuses_sql(WORK_ITEMS, verb)})"
 
 
 def row_allows_sql(verb: WorkVerb) -> str:
@@ -98,7 +98,7 @@ def row_allows_sql(verb: WorkVerb) -> str:
     Use this instead of `allows_sql` when looking up an item by id. The query must alias `work_items` as `w`.
     """
     # coalesce() keeps PostgreSQL from choosing a status index, which could scan the whole backlog.
-    return f"coalesce({allows_sql(verb, 'w')}, false)"
+    return f"coalesce(w.status IN ({source_statuses_sql(WORK_ITEMS, verb)}), false)"
 
 
 def is_snoozed_sql(item: str) -> str:
@@ -111,7 +111,8 @@ def count_attempts_sql(item: str) -> str:
 
     The column `attempt` counts every claim instead, because it is a fencing token.
     """
-    return f"({item}.attempt - {item}.snoozes + {is_snoozed_sql(item)}::int)"
+    return f"""({item}.attempt - {item}.snoozes
+  + ({item}.snoozed_attempt IS NOT DISTINCT FROM {item}.attempt)::int)"""
 
 
 def has_no_predecessor_sql(item: str) -> str:
@@ -151,11 +152,6 @@ def is_step_item_sql(item: str) -> str:
 def runnable_sql(item: str) -> str:
     """Build the condition of the partial index work_items_runnable."""
     return f"{item}.ended_at IS NULL AND {item}.lease_expires_at IS NULL AND {item}.open_deps = 0"
-
-
-def is_stopping_sql(item: str) -> str:
-    """Build the condition that a cancelled attempt may still be running, so that it keeps its places."""
-    return f"{item}.stopping_until > statement_timestamp()"
 
 
 def running_sql(item: str) -> str:

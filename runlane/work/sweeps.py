@@ -25,12 +25,11 @@ _GAIN: Final = f"""least(
   floor(extract(epoch FROM statement_timestamp() - greatest(w.run_after, w.created_at)) / $step_s::int)
   - w.aged, {MAX_AGED_PRIORITY} - w.priority)"""
 
-_SHOULD_RISE: Final = f"{allows_sql(WorkVerb.CLAIM, 'w')} AND {_GAIN} > 0"
-
 # Index: work_items_list.
 _FIND_OVERDUE: Final = f"""
 SELECT owed.id FROM workspaces s CROSS JOIN LATERAL (
-  SELECT w.id FROM work_items w WHERE w.workspace_id = s.id AND w.id > $after AND {_SHOULD_RISE}
+  SELECT w.id FROM work_items w
+  WHERE w.workspace_id = s.id AND w.id > $after AND {allows_sql(WorkVerb.CLAIM, "w")} AND {_GAIN} > 0
   ORDER BY w.id LIMIT $limit
 ) AS owed
 ORDER BY owed.id LIMIT $limit
@@ -39,7 +38,7 @@ ORDER BY owed.id LIMIT $limit
 _AGE: Final = f"""
 WITH owed AS MATERIALIZED (
   SELECT w.workspace_id, w.id, {_GAIN} AS gain FROM work_items w
-  WHERE w.id = ANY($ids::uuid[]) AND {_SHOULD_RISE}
+  WHERE w.id = ANY($ids::uuid[]) AND {allows_sql(WorkVerb.CLAIM, "w")} AND {_GAIN} > 0
   FOR NO KEY UPDATE SKIP LOCKED
 )
 UPDATE work_items w SET priority = w.priority + o.gain, aged = w.aged + o.gain

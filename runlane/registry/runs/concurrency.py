@@ -24,7 +24,6 @@ from runlane.registry.runs import service
 from runlane.registry.runs.lookups import LockedRun, lock_run
 from runlane.registry.scan_jobs import run_hooks
 from runlane.work import large_values
-from runlane.work.states import is_stopping_sql
 from runlane_sdk._engine.linked_runs import AWAITING_KEY, describe_turn, has_turn
 from runlane_sdk._engine.run_state import RunState
 
@@ -45,7 +44,7 @@ _STOPPING: Final = f"""RECURSIVE stopping AS (
     SELECT CASE WHEN pg_input_is_valid(substr(w.label, {len(names.RUN_PREFIX) + 1}), 'uuid')
                 THEN substr(w.label, {len(names.RUN_PREFIX) + 1})::uuid END) AS labelled (id),
     {lookup_sql("job_histories", "workspace_id = w.workspace_id AND id = labelled.id")} h
-  WHERE {is_stopping_sql("w")}
+  WHERE w.stopping_until > statement_timestamp()
   UNION
   SELECT h.id, h.workspace_id, h.parent_id, h.key, h.concurrency_key, h.closed_at
   FROM stopping, {lookup_sql("job_histories", "id = stopping.parent_id")} h
