@@ -56,7 +56,7 @@ def is_held_event_sql(event: str) -> str:
   SELECT FROM workflow_definitions own
   WHERE own.id = {event}.definition_id AND own.release IS NOT NULL
     AND NOT ({event}.event = '{FOLLOW_UP}' AND own.deleted_at IS NULL) AND NOT EXISTS (
-    SELECT FROM {triggers_sql("own")} each (entry, rule)
+    SELECT FROM LATERAL jsonb_array_elements(own.body -> 'on') WITH ORDINALITY each (entry, rule)
     WHERE own.deleted_at IS NULL AND {event_types_sql("each.entry")} ? {event}.event))"""
 
 

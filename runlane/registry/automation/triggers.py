@@ -50,8 +50,6 @@ class _TriggerKey(NamedTuple):
     project_id: UUID | None
 
 
-_IS_NOT_HELD: Final = f"NOT {is_held_event_sql('pending_triggers')}"
-
 # `request_id` allows one open command per definition and hop count. It is released when the command is done.
 # Events of a project start a separate run, which belongs to that project.
 _CREATE_COMMANDS: Final = f"""
@@ -61,12 +59,12 @@ SELECT d.workspace_id, '{CommandKind.TRIGGER}', '{names.TRIGGER_PREFIX}' || d.id
        request.id, g.queued_at + interval '{DEBOUNCE_S} seconds'
 FROM (
   SELECT definition_id, hops, project_id, min(queued_at) AS queued_at FROM pending_triggers
-  WHERE project_id IS NOT NULL AND {_IS_NOT_HELD} GROUP BY 1, 2, 3
+  WHERE project_id IS NOT NULL AND NOT {is_held_event_sql("pending_triggers")} GROUP BY 1, 2, 3
   UNION ALL
   SELECT first.* FROM workflow_definitions d, generate_series(1, {HOPS_EXCEEDED}) AS n (hops), LATERAL (
     SELECT definition_id, hops, project_id, queued_at FROM pending_triggers
     WHERE definition_id = d.id AND hops = n.hops AND project_id IS NULL AND target_id IS NOT NULL
-      AND {_IS_NOT_HELD}
+      AND NOT {is_held_event_sql("pending_triggers")}
     ORDER BY queued_at LIMIT 1) first
   WHERE d.body ? 'on'
 ) g JOIN workflow_definitions d ON d.id = g.definition_id,
@@ -75,16 +73,21 @@ WHERE NOT EXISTS (SELECT FROM commands c WHERE c.request_id = request.id)
 ON CONFLICT (request_id) DO NOTHING
 """
 
+_IN_GROUP: Final = """definition_id = $definition_id AND hops = $hops
+  AND project_id IS NOT DISTINCT FROM $project_id::uuid AND target_id IS NOT NULL"""
 
-_GROUP: Final = f"""pending_triggers
-WHERE definition_id = $definition_id AND hops = $hops AND project_id IS NOT DISTINCT FROM $project_id::uuid
-  AND target_id IS NOT NULL AND {_IS_NOT_HELD}"""
+_DEQUEUE: Final = f"""
+DELETE FROM pending_triggers WHERE {_IN_GROUP} AND NOT {is_held_event_sql("pending_triggers")}
+RETURNING target_id, host, event, rule, project_id
+"""
 
-_DEQUEUE: Final = f"DELETE FROM {_GROUP} RETURNING target_id, host, event, rule, project_id"
 
 # Uses the definition's current triggers, so events queued for a trigger that was since removed do not match.
 # An event about a host scans only that host, and a run never leaves the trigger's scope.
-_MATCHES: Final = f"""
+def _select_matches_sql(columns: str, events: str, grouping: str = "") -> str:
+    """Build the query for what the queued `events` (`q`) select: a target `t`, or its host `chosen.host`."""
+    return f"""
+SELECT {columns} FROM ({events}) q
 JOIN targets t ON t.id = q.target_id AND t.deleted_at IS NULL
 JOIN workflow_definitions d ON d.id = $definition_id
 CROSS JOIN LATERAL (SELECT d.body -> 'on' -> (q.rule - 1) AS entry) o
@@ -106,16 +109,20 @@ CROSS JOIN LATERAL (
     UNION SELECT a.value FROM {contained_sql("t")} a WHERE q.host IS NULL AND a.gone_at IS NULL) h (host)
   WHERE NOT w.is_whole AND runlane_in_scope(s.scope, t.workspace_id, t.network_id, host)) chosen
 WHERE {event_types_sql("o.entry")} ? q.event
+{grouping}
 """
 
-_MATCHING_TARGETS: Final = f"""
-SELECT DISTINCT t.id AS target_id, chosen.host FROM (SELECT DISTINCT * FROM dequeued) q {_MATCHES}
-"""
 
-_MATCHING_EVENTS: Final = f"""
-SELECT q.event_id, min(q.queued_at) FROM (SELECT * FROM {_GROUP} AND event_id IS NOT NULL) q {_MATCHES}
-GROUP BY q.event_id
-"""
+_MATCHING_TARGETS: Final = _select_matches_sql(
+    columns="DISTINCT t.id AS target_id, chosen.host", events="SELECT DISTINCT * FROM dequeued"
+)
+
+_MATCHING_EVENTS: Final = _select_matches_sql(
+    columns="q.event_id, min(q.queued_at)",
+    events=f"""SELECT * FROM pending_triggers
+      WHERE {_IN_GROUP} AND NOT {is_held_event_sql("pending_triggers")} AND event_id IS NOT NULL""",
+    grouping="GROUP BY q.event_id",
+)
 
 _RECORD_EVENTS: Final = """
 INSERT INTO run_triggers (workspace_id, run_id, event_id, queued_at)
@@ -147,7 +154,7 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> N
     key = _TriggerKey(UUID(payload["definition"]), int(payload["hops"]), UUID(project) if project else None)
     row = pending_triggers.c
     in_group = and_(row.hops == key.hops, row.project_id == key.project_id, row.target_id.is_not(None))
-    in_group &= literal_column(_IS_NOT_HELD, Boolean)
+    in_group &= literal_column(f"NOT {is_held_event_sql('pending_triggers')}", Boolean)
     saved = await lock_definition(conn, key.definition_id)
     events = select(row.event).where(row.definition_id == key.definition_id, in_group).order_by(row.id)
     first_event = await query.fetch_value(conn, events.limit(1))

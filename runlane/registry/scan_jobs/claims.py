@@ -90,13 +90,6 @@ class ClaimResult:
     workspace_id: UUID | None = None
 
 
-_TOOLSET = "t.enabled AND t.toolset = ANY(w.toolsets)"
-_WORKSPACE = "(b.is_own OR (b.is_shared AND NOT j.workspace_workers_only))"
-_NETWORK = "b.network_id IS NOT DISTINCT FROM j.network_id"
-_NOT_PAUSED = f"NOT (b.has_pauses AND {pauses.is_paused_sql('j.workspace_id', 'j.run_id', 'j.toolset')})"
-_IN_SCOPE = f"NOT (b.has_exclusions AND {exclusions.is_excluded_sql('j')})"
-_RUNNABLE_SHAPE = "j.target_id IS NOT NULL AND j.spec IS NOT NULL"
-
 # The advisory lock serializes claims with the same key, so a retry sees the first claim's jobs. The
 # workspace's allowed networks apply neither to shared workers, which run in the platform's network, nor to
 # workers bound to an internal network.
@@ -130,18 +123,18 @@ WITH batch AS MATERIALIZED (
   JOIN tools t ON t.id = s.tool_id
   JOIN workspaces ws ON ws.id = d.workspace_id
   JOIN workers w ON w.id = $2 AND w.incarnation = $3 AND w.status = 'online' AND w.deleted_at IS NULL
-  WHERE d.id = $1 AND {_TOOLSET}
+  WHERE d.id = $1 AND t.enabled AND t.toolset = ANY(w.toolsets)
     AND NOT EXISTS (SELECT FROM job_attempts a WHERE a.dispatch_id = $1 AND a.claim_key = $5)
 ), eligible AS (
   SELECT j.id, j.spec #>> '{{digests,2}}' <> b.version AS is_other_release
   FROM batch b
   JOIN jobs j ON j.tool_id = b.tool_id
   WHERE j.dispatch_id = $1 AND j.completed_at IS NULL AND {job_allows_sql(JobVerb.CLAIM, "j")}
-    AND {_WORKSPACE}
-    AND {_NETWORK}
-    AND {_NOT_PAUSED}
-    AND {_RUNNABLE_SHAPE}
-    AND {_IN_SCOPE}
+    AND (b.is_own OR (b.is_shared AND NOT j.workspace_workers_only))
+    AND b.network_id IS NOT DISTINCT FROM j.network_id
+    AND NOT (b.has_pauses AND {pauses.is_paused_sql("j.workspace_id", "j.run_id", "j.toolset")})
+    AND j.target_id IS NOT NULL AND j.spec IS NOT NULL
+    AND NOT (b.has_exclusions AND {exclusions.is_excluded_sql("j")})
     AND ($6::uuid[] IS NULL OR j.id = ANY($6))
   ORDER BY j.priority, j.created_at, j.id
   LIMIT $4
