@@ -92,23 +92,22 @@ async def list_backlog(conn: Connection, workspace_id: UUID) -> Sequence[Backlog
     return [BacklogEntry(**{**row, "priority": list(Priority)[row["priority"]]}) for row in rows]
 
 
-_PENDING_GROUPS: Final = f"""
-SELECT j.step_id, j.network_id, j.target_id IS NOT NULL AS has_target, j.dispatch_id IS NOT NULL AS is_queued,
-       j.due_at > statement_timestamp() AS is_early, count(*) AS jobs, min(j.due_at) AS due_at,
-       max(j.failures) AS failures, j.{SUSPECT} AS is_suspect, j.workspace_workers_only,
-       min(d.task_queue) AS task_queue,
-       min(d.created_at) AS queued_at,
-       CASE WHEN cardinality($exhausted::uuid[]) > 0
-            THEN ARRAY(SELECT key FROM unnest({rate_limits.keys_sql("j")}) key WHERE key = ANY($exhausted))
-       END AS exhausted_keys
-FROM jobs j
-LEFT JOIN dispatches d ON d.id = j.dispatch_id
-WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.{LIVE_JOB} AND j.status = {PENDING}"""
-
-
-def _state_sql(waiting: str) -> str:
+def _state_sql(job_filter: str = "") -> str:
     return f"""
-WITH waiting AS ({waiting} GROUP BY 1, 2, 3, 4, 5, is_suspect, j.workspace_workers_only, exhausted_keys)
+WITH waiting AS (
+  SELECT j.step_id, j.network_id, j.target_id IS NOT NULL AS has_target,
+    j.dispatch_id IS NOT NULL AS is_queued, j.due_at > statement_timestamp() AS is_early,
+    count(*) AS jobs, min(j.due_at) AS due_at,
+    max(j.failures) AS failures, j.{SUSPECT} AS is_suspect, j.workspace_workers_only,
+    min(d.task_queue) AS task_queue, min(d.created_at) AS queued_at,
+    CASE WHEN cardinality($exhausted::uuid[]) > 0
+         THEN ARRAY(SELECT key FROM unnest({rate_limits.keys_sql("j")}) key WHERE key = ANY($exhausted))
+    END AS exhausted_keys
+  FROM jobs j
+  LEFT JOIN dispatches d ON d.id = j.dispatch_id
+  WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.{LIVE_JOB} AND j.status = {PENDING}
+    {job_filter}
+  GROUP BY 1, 2, 3, 4, 5, is_suspect, j.workspace_workers_only, exhausted_keys)
 SELECT s.step_id, s.status AS step_status, t.toolset, t.enabled, h.status AS run_status,
        statement_timestamp() AS as_of, w.allow_shared, n.name AS network,
        coalesce(g.jobs, 0) AS jobs, g.network_id, g.has_target, g.is_queued, g.due_at, g.failures,
@@ -144,8 +143,8 @@ ORDER BY s.position, g.is_queued, g.due_at
 """
 
 
-_RUN_STATE: Final = _state_sql(_PENDING_GROUPS)
-_JOB_STATE: Final = _state_sql(f"{_PENDING_GROUPS} AND j.id = $job_id")
+_RUN_STATE: Final = _state_sql()
+_JOB_STATE: Final = _state_sql("AND j.id = $job_id")
 
 _JOBS_AHEAD: Final = f"""
 SELECT count(*) FROM (

@@ -37,22 +37,21 @@ _IS_CURRENT: Final = (
     f"(j.status = {COMPLETED} AND s.for_each IS NOT NULL OR j.{LIVE_JOB} OR NOT {is_rerun('j')})"
 )
 _IN_STEP: Final = "j.run_id = (SELECT coalesce(s.copied_from, s.run_id)) AND j.step_id = s.step_id"
-_IS_SCAN: Final = f"t.toolset <> '{WORKFLOW_TOOLSET}'"
-_READS_JOBS: Final = f"""NOT {_IS_SCAN} AND s.status <> '{StepStatus.WAITING}' AND (
+_READS_JOBS: Final = f"""t.toolset = '{WORKFLOW_TOOLSET}' AND s.status <> '{StepStatus.WAITING}' AND (
   $has_all_jobs OR s.jobs_failed > 0 OR s.condition = '{Condition.UNDO}' AND s.jobs_total > 0
   OR s.status NOT IN ('{StepStatus.COMPLETED}', '{StepStatus.SKIPPED}'))"""
 
-_OF_ITEM: Final = "(workspace_id, item_id) = (j.workspace_id, j.work_item_id)"
 _HAS_SUCCEEDED_LATE: Final = f"""(
-  EXISTS (SELECT FROM work_attempts WHERE {_OF_ITEM} AND succeeded_late_at IS NOT NULL {AS_LOOKUP})
-  OR EXISTS (SELECT FROM work_item_archive
-             WHERE {_OF_ITEM} AND attempts @? '$[*].succeeded_late_at ? (@ != null)' {AS_LOOKUP}))"""
+  EXISTS (SELECT FROM work_attempts WHERE (workspace_id, item_id) = (j.workspace_id, j.work_item_id)
+            AND succeeded_late_at IS NOT NULL {AS_LOOKUP})
+  OR EXISTS (SELECT FROM work_item_archive WHERE (workspace_id, item_id) = (j.workspace_id, j.work_item_id)
+               AND attempts @? '$[*].succeeded_late_at ? (@ != null)' {AS_LOOKUP}))"""
 
 # A scan step can have a million ended jobs, which are not counted.
 _STEPS: Final = f"""
 SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.settlement, s.warning,
   s.is_cancelling, s.is_partial, s.jobs_total, s.jobs_failed, s.copied_from IS NOT NULL AS is_copied,
-  s.opened_at, s.received IS NOT NULL AS has_value, {_IS_SCAN} AS is_scan,
+  s.opened_at, s.received IS NOT NULL AS has_value, t.toolset <> '{WORKFLOW_TOOLSET}' AS is_scan,
   CASE s.tool_id WHEN '{WorkflowTool.APPROVAL}' THEN s.config ->> 'message' END AS question,
   h.status AS run_status, h.owed_undos, h.failure, h.successor_id, h.blocked_reasons,
   h.held_undos, h.unknown_pivots, h.stop_request ->> 'outcome' AS cancellation, h.next_id, s.unless,
@@ -80,7 +79,8 @@ FROM unnest($run_ids::uuid[]) AS wanted (id), {lookup_sql("job_histories", "id =
   {lookup_sql("run_steps", "run_id = h.id")} s, {lookup_sql("tools", "id = s.tool_id")} t, LATERAL (
     SELECT jsonb_object_agg(status, jobs) AS counts, min(due_at) AS due_at FROM (
       SELECT j.status, count(*) AS jobs, min(j.due_at) AS due_at FROM jobs j
-      WHERE {_IS_SCAN} AND s.status = '{StepStatus.RUNNING}' AND {_IN_STEP} AND j.{LIVE_JOB} GROUP BY 1
+      WHERE t.toolset <> '{WORKFLOW_TOOLSET}' AND s.status = '{StepStatus.RUNNING}'
+        AND {_IN_STEP} AND j.{LIVE_JOB} GROUP BY 1
       UNION ALL
       SELECT j.status, count(*), NULL FROM jobs j
       WHERE {_READS_JOBS} AND {_IN_STEP} AND {_IS_CURRENT} GROUP BY 1) counted) c
@@ -94,13 +94,14 @@ _IS_LIVE_ITEM: Final = f"j.{LIVE_JOB} AND (workspace_id, id) = (j.workspace_id, 
 JOB_HOST: Final = "coalesce(j.spec -> 'undone', j.spec) ->> 'host'"
 """The host of the job `j`, or of the job that it undoes."""
 
-JOB_ATTEMPTS: Final = f"""
-  SELECT attempt, outcome, claimed_at, ended_at, log, error, snoozed_until FROM work_attempts WHERE {_OF_ITEM}
+JOB_ATTEMPTS: Final = """
+  SELECT attempt, outcome, claimed_at, ended_at, log, error, snoozed_until FROM work_attempts
+  WHERE (workspace_id, item_id) = (j.workspace_id, j.work_item_id)
   UNION ALL
   SELECT t.* FROM work_item_archive, jsonb_to_recordset(attempts) AS t (
     attempt int, outcome text, claimed_at timestamptz, ended_at timestamptz, log text, error text,
     snoozed_until timestamptz)
-  WHERE {_OF_ITEM}"""
+  WHERE (workspace_id, item_id) = (j.workspace_id, j.work_item_id)"""
 """Selects the attempts of the task of the job `j`, whether or not they are archived."""
 
 _JOBS: Final = f"""
@@ -120,7 +121,8 @@ SELECT j.id, j.status, j.reason, j.attempt, j.failures, j.picked_at, j.due_at, s
   w.kind, w.status AS item_status, {count_attempts_sql("w")} AS item_attempt, w.failures AS item_failures,
   w.run_after, w.snoozes, {is_snoozed_sql("w")} AS is_snoozed,
   w.id AS item_id, d.last_error, d.progress,
-  (SELECT claimed_at FROM work_attempts WHERE {_OF_ITEM} AND attempt = w.attempt) AS claimed_at
+  (SELECT claimed_at FROM work_attempts
+   WHERE (workspace_id, item_id) = (j.workspace_id, j.work_item_id) AND attempt = w.attempt) AS claimed_at
 FROM unnest($job_ids::uuid[]) AS wanted (id)
 CROSS JOIN {lookup_sql("jobs", "id = wanted.id")} j
 LEFT JOIN {lookup_sql("work_items", _IS_LIVE_ITEM)} w ON true

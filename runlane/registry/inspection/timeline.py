@@ -33,13 +33,13 @@ class Span:
     end: datetime
 
 
-_OF_STEP: Final = "(run_id, step_id) = (s.run_id, s.step_id)"
 # A compacted job has run, but no longer has a row in `jobs`.
 _IS_UNCLAIMED: Final = f"""s.task IS NULL
-  AND EXISTS (SELECT FROM jobs WHERE {_OF_STEP} {AS_LOOKUP})
-  AND NOT EXISTS (SELECT FROM compacted_jobs WHERE {_OF_STEP} {AS_LOOKUP})
+  AND EXISTS (SELECT FROM jobs WHERE (run_id, step_id) = (s.run_id, s.step_id) {AS_LOOKUP})
+  AND NOT EXISTS (SELECT FROM compacted_jobs WHERE (run_id, step_id) = (s.run_id, s.step_id) {AS_LOOKUP})
   AND NOT EXISTS (
-    SELECT FROM jobs WHERE {_OF_STEP} AND (attempt > 0 OR status = '{JobStatus.COMPLETED}') {AS_LOOKUP})
+    SELECT FROM jobs WHERE (run_id, step_id) = (s.run_id, s.step_id)
+      AND (attempt > 0 OR status = '{JobStatus.COMPLETED}') {AS_LOOKUP})
 """  # noqa: S608  # It interpolates only constants.
 
 # An item keeps only its latest due time. An earlier delay therefore counts until the next attempt began.

@@ -38,19 +38,21 @@ class Wait(StrEnum):
     REPAIR = "repair"
 
 
-_IN_STEP: Final = f"(j.run_id, j.step_id) = (s.run_id, s.step_id) AND j.{LIVE_JOB}"
 _TOOLSET: Final = "(SELECT toolset FROM tools WHERE id = s.tool_id)"
 
 
 def _has_job(condition: str) -> str:
-    return f"EXISTS (SELECT FROM jobs j WHERE {_IN_STEP} AND {condition} {AS_LOOKUP})"
+    return f"""EXISTS (
+      SELECT FROM jobs j
+      WHERE (j.run_id, j.step_id) = (s.run_id, s.step_id) AND j.{LIVE_JOB} AND {condition} {AS_LOOKUP})"""
 
 
 def _has_unclaimed_task(condition: str) -> str:
     item = lookup_sql("work_items", "(workspace_id, id) = (j.workspace_id, j.work_item_id)")
     return f"""s.tool_id = '{WorkflowTool.TASK}' AND EXISTS (
       SELECT FROM jobs j, {item} w
-      WHERE {_IN_STEP} AND w.status IN ('{WorkStatus.PENDING}', '{WorkStatus.RUNNABLE}') AND {condition}
+      WHERE (j.run_id, j.step_id) = (s.run_id, s.step_id) AND j.{LIVE_JOB}
+        AND w.status IN ('{WorkStatus.PENDING}', '{WorkStatus.RUNNABLE}') AND {condition}
       {AS_LOOKUP})"""
 
 

@@ -32,8 +32,6 @@ class ReleaseSummary:
     needed_for: str | None = described("What its workers are needed for, in words.")
 
 
-_MEMBERS: Final = "worker_releases m JOIN release_workers w USING (worker)"
-
 # Index: job_histories_open_by_workspace.
 _RELEASES: Final = f"""
 SELECT name, application, is_current, previous, workers, open_runs, created_at, NULL AS is_needed,
@@ -43,7 +41,8 @@ FROM (
     coalesce(w.workers, '{{}}') AS workers, coalesce(h.open_runs, 0) AS open_runs,
     row_number() OVER (PARTITION BY r.application ORDER BY r.created_at DESC) AS age
   FROM workspace_releases r
-  LEFT JOIN (SELECT m.release, array_agg(worker ORDER BY worker) AS workers FROM {_MEMBERS}
+  LEFT JOIN (SELECT m.release, array_agg(worker ORDER BY worker) AS workers
+             FROM worker_releases m JOIN release_workers w USING (worker)
              WHERE m.workspace_id = $1 AND live_until > statement_timestamp() GROUP BY m.release
   ) w ON w.release = r.name
   LEFT JOIN (SELECT release, count(*) AS open_runs FROM job_histories
@@ -57,24 +56,25 @@ ORDER BY application, age
 
 # What the online workers of the release $2 serve, and the current release $3 has, or may have in a module
 # that it has not loaded, without a worker.
-_UNSERVED: Final = f"""
+_UNSERVED: Final = """
 SELECT CASE WHEN t.name IS NULL THEN 'the modules ' || array_to_string(k.modules, ', ')
   ELSE 'the queue ' || (k.spec ->> 'lane') END
-FROM {_MEMBERS} JOIN work_kinds k USING (worker, role)
+FROM worker_releases m JOIN release_workers w USING (worker) JOIN work_kinds k USING (worker, role)
 JOIN workspace_releases current ON current.workspace_id = $1 AND current.name = $3
 LEFT JOIN release_tasks t ON t.workspace_id = $1 AND t.release = current.name AND t.name = k.name
 WHERE m.workspace_id = $1 AND m.release = $2 AND w.live_until > statement_timestamp()
-  AND (k.lanes = '{{}}' OR k.spec ->> 'lane' = ANY (k.lanes))
+  AND (k.lanes = '{}' OR k.spec ->> 'lane' = ANY (k.lanes))
   AND CASE WHEN t.name IS NULL THEN NOT k.modules <@ current.modules
-    ELSE t.queues <> '{{}}' AND k.spec ->> 'lane' <> ALL (t.queues) END
+    ELSE t.queues <> '{}' AND k.spec ->> 'lane' <> ALL (t.queues) END
 ORDER BY 1 LIMIT 1
 """
 
 
 def workers_sql(definition: str, since: str = "statement_timestamp()") -> str:
     """Build the FROM clause for the workers, of any release, that have a saved definition's exact version."""
-    return f"""FROM {_MEMBERS} WHERE m.workspace_id = {definition}.workspace_id
-  AND w.live_until > {since} AND {definition}.declaration ->> 'digest' = ANY (m.digests)"""
+    return f"""FROM worker_releases m JOIN release_workers w USING (worker)
+WHERE m.workspace_id = {definition}.workspace_id AND w.live_until > {since}
+  AND {definition}.declaration ->> 'digest' = ANY (m.digests)"""
 
 
 _SERVICE: Final = f"""
