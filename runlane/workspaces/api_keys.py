@@ -455,6 +455,10 @@ async def list_keys(conn: Connection, workspace_id: UUID | None = None) -> list[
     return await query.fetch_all(conn, statement, ApiKeyRow)
 
 
+LOCKOUT_REMEDY: Final = "If that locks an administrator out, run `runlane sign-in NAME` on the server."
+"""Revoking a key ends the passwords that stem from it, and is never refused for that."""
+
+
 async def revoke_key(conn: Connection, key_id: UUID, actor: Actor | None = None) -> bool:
     """Revoke a key and everything that it issued. Return False if it is unknown or already revoked."""
     workspace_id = await _lock_workspace_of(conn, key_id)

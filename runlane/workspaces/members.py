@@ -10,10 +10,11 @@ from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from enum import IntEnum
 from typing import Final
 from uuid import UUID, uuid4
 
-from sqlalchemy import and_, any_, case, delete, exists, func, or_, select, update
+from sqlalchemy import Table, and_, any_, case, delete, exists, func, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus import outbox
@@ -473,10 +474,11 @@ async def _change_permissions(
 ) -> AsyncIterator[None]:
     """Lock a workspace's members while the `with` block changes them, then end what they may no longer issue.
 
-    Only the operator, whose `caller` is None, may leave the workspace without an administrator.
+    Only the operator, whose `caller` is None, may leave it without an administrator who can sign in.
     """
     await (lock_caller(conn, caller) if caller else MEMBER_QUOTA.lock(conn, workspace_id))
     before = await _fetch_grantable_permissions(conn, workspace_id)
+    had_access = await _find_access(conn, workspace_id, before)
     yield
     after = await _fetch_grantable_permissions(conn, workspace_id)
     if caller and before and not after:
@@ -490,6 +492,38 @@ async def _change_permissions(
             await end_sign_ins(conn, workspace_id, [member_id])
             issued = api_keys.c.issuers.contains([member_id])
             await revoke_keys(conn, workspace_id, issued & api_keys.c.permissions.overlap(lost), audit)
+    if caller and await _find_access(conn, workspace_id, after) < had_access:
+        detail = (
+            "After this change, no administrator could sign in, because it also ends the passwords and "
+            "sessions that stem from the changed member. Another administrator must first use single "
+            "sign-on, or set a password through a link from `runlane sign-in NAME` on the server."
+        )
+        raise Conflict(detail, code="member.last_administrator")
+
+
+class _Access(IntEnum):
+    """How members can get into the console."""
+
+    NONE = 0
+    SESSION = 1
+    LASTING = 2
+    """By a password, or by single sign-on."""
+
+
+async def _find_access(conn: Connection, workspace_id: UUID, member_ids: Collection[UUID]) -> _Access:
+    """Return the best access that any of these members has."""
+
+    def has_row(table: Table) -> query.Condition:
+        return members.c.id.in_(select(table.c.member_id).filter_by(workspace_id=workspace_id))
+
+    is_chosen = (members.c.workspace_id == workspace_id, query.any_of(members.c.id, member_ids))
+    for access, condition in (
+        (_Access.LASTING, members.c.oidc_subject.is_not(None) | has_row(passwords)),
+        (_Access.SESSION, has_row(sessions)),
+    ):
+        if await query.exists(conn, members, *is_chosen, condition):
+            return access
+    return _Access.NONE
 
 
 async def _fetch_grantable_permissions(conn: Connection, workspace_id: UUID) -> dict[UUID, set[str]]:

@@ -113,7 +113,10 @@ async def revoke_key(context: Context, key_id: UUID) -> Form:
         access.principal.require_grantable(key.permissions)
         await api_keys.revoke_key(access.conn, key_id, access.actor)
 
-    text = f"Revoke “{key.name}”? The scan workers, invitations, sessions and keys that it issued end too."
+    text = (
+        f"Revoke “{key.name}”? The scan workers, invitations, sessions and keys that it issued end too. "
+        f"{api_keys.LOCKOUT_REMEDY}"
+    )
     return Form(text, submit, "Key revoked.", fields=[])
 
 

@@ -423,7 +423,7 @@ def revoke(key: Key, as_json: JsonFlag = False) -> None:
     is_new = asyncio.run(in_transaction(load_settings(), operation))
     print_result(
         {"id": str(key_id), "revoked": is_new},
-        f"Revoked key {key}." if is_new else f"Key {key} was already invalid.",
+        f"Revoked key {key}. {api_keys.LOCKOUT_REMEDY}" if is_new else f"Key {key} was already invalid.",
         as_json=as_json,
     )
 

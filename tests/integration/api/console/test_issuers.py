@@ -15,7 +15,17 @@ from runlane.workspaces import api_keys, members
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.api_resources import worker_bodies
 from tests.support.cli import Terminal
-from tests.support.console.client import MEMBER, ConsoleClient, anonymous, select, signed_in, text_of
+from tests.support.console.client import (
+    MEMBER,
+    ConsoleClient,
+    anonymous,
+    create_link,
+    select,
+    sign_in,
+    signed_in,
+    text_of,
+    use_link,
+)
 from tests.support.console.seed import run_lanes
 from tests.support.waiting import until
 
@@ -109,6 +119,33 @@ async def test_former_administrator_keeps_no_access(
     # Single sign-on needs no link, so the invitation itself must have ended.
     invited = (await caller.http.get(f"/v1/members/{invitation.json()['id']}")).json()
     assert (invited["status"], invited["invited_by"]) == ("expired", ["robot (key)", EVE])
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("DELETE", "{eve}", None),
+        ("PUT", "{eve}/group", {"group": "viewers"}),
+        ("PUT", "/permission-groups", {"name": "owners", "permissions": ["runs:read"]}),
+    ],
+)
+async def test_change_that_would_lock_out_every_administrator_is_refused(
+    api: ApiHarness, caller: Caller, eve: ConsoleClient, method: str, path: str, body: object
+) -> None:
+    url = "/v1" + path.format(eve=await path_of(api, EVE))
+    await use_link(api, "?" + secret_in(await eve.submit(f"{await path_of(api, RAY)}/link")))
+
+    refused = await caller.http.request(method, url, json=body)
+
+    assert_problem(refused, 409, "member.last_administrator")
+    assert "runlane sign-in" in refused.json()["detail"]
+    assert await is_signed_in(eve)
+    assert RAY in await sign_in(api, name=RAY)
+
+    await use_link(api, await create_link(api, caller.workspace_id, "admins", RAY))
+
+    assert (await caller.http.request(method, url, json=body)).is_success
+    assert RAY in await sign_in(api, name=RAY)
 
 
 async def test_administrator_with_fewer_permissions_keeps_only_the_keys_within_them(
