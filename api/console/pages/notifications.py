@@ -15,7 +15,7 @@ from api.notifications.schemas import InboxQuery, MarkRequest
 from api.schemas import RequestModel, ScopeParams
 from runlane.alerts.messages.model import EventSummary, get_event_path, get_subject_path
 from runlane.alerts.notifications import rules
-from runlane.alerts.notifications.model import NOTIFYING_TYPES, TOPIC_PREFIXES, Preferences
+from runlane.alerts.notifications.model import NOTIFYING_TYPES, REQUEST_TYPES, TOPIC_PREFIXES, Preferences
 from runlane.alerts.notifications.service import Notification
 from runlane.bridge import events
 from runlane.bridge.events.filters import describe_type, list_patterns
@@ -112,7 +112,8 @@ async def set_preferences(context: Context) -> Form:
 
     use = await context.load_use()
     unused = TOPIC_PREFIXES["scans"] if use.has_workflows and not use.has_scans else ()
-    offered = {list_patterns(name)[0] for name in NOTIFYING_TYPES if not name.startswith(unused)}
+    used = (name for name in NOTIFYING_TYPES if not name.startswith(unused))
+    offered = {name if name in REQUEST_TYPES else list_patterns(name)[0] for name in used}
     patterns = sorted({*offered, *current.muted_types}, key=describe_type)
     choices = {pattern: humanize(describe_type(pattern).removesuffix(" *")) for pattern in patterns}
     fields = [

@@ -39,6 +39,16 @@ PERSONAL_TYPES: Final = frozenset(
 )
 """The events for the member in their `member_id`. Others get them only by a rule that names the type."""
 
+REQUEST_TYPES: Final = frozenset(
+    leaf.name
+    for leaf in (
+        EVENT_CATALOG.workflow.approval.requested,
+        EVENT_CATALOG.workflow.run.held,
+        EVENT_CATALOG.scan.unanswered,
+    )
+)
+"""The events that ask a person to act. Only a mute or a preference that names the type silences them."""
+
 TEAM_TYPES: Final = ("asset.*", "vulnerability.*", "project.summarized")
 """The events that a member who is limited to projects gets, if they are about these projects."""
 
@@ -83,6 +93,10 @@ class Mute:
     rule: str | None = None
     filter: EventFilter = field(default_factory=EventFilter)
 
+    def silences(self, facts: EventFacts) -> bool:
+        is_named = facts.type not in REQUEST_TYPES or facts.type in self.filter.types
+        return is_named and matches(self.filter, facts)
+
     @property
     def label(self) -> str:
         return "; ".join(str(each) for each in (self.rule, self.filter) if each)
@@ -96,6 +110,8 @@ class Preferences:
     muted_types: tuple[str, ...]
 
     def accepts(self, facts: EventFacts) -> bool:
+        if facts.type in REQUEST_TYPES:
+            return facts.type not in self.muted_types
         is_muted = self.muted_types and matches_types(self.muted_types, facts.patterns)
         return not is_muted and facts.severity in severities_from(self.min_severity)
 
@@ -156,7 +172,7 @@ def get_personal_inbox(facts: EventFacts) -> str | None:
 
 def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
     """Return who is to be notified of an event, according to the rules, mutes and personal preferences."""
-    muted_rules = {mute.rule for mute in audience.mutes if matches(mute.filter, facts)}
+    muted_rules = {mute.rule for mute in audience.mutes if mute.silences(facts)}
     if None in muted_rules:
         return frozenset()
     is_approval = facts.type == EVENT_CATALOG.workflow.approval.requested.name

@@ -7,8 +7,10 @@ import pytest
 
 from runlane.alerts.notifications.model import (
     DEFAULT_RULE,
+    REQUEST_TYPES,
     Audience,
     Mute,
+    Preferences,
     RoutingRule,
     digest_key,
     is_own_dead_letter,
@@ -80,6 +82,19 @@ def test_mute_applies_to_its_rule_and_filter(mute: Mute, is_notified: bool) -> N
     facts = make_facts("job.failed", Severity.HIGH)
 
     assert route(facts, mutes=(mute,)) == (set(RECIPIENTS) if is_notified else set())
+
+
+@pytest.mark.parametrize("name", sorted(REQUEST_TYPES))
+def test_request_to_act_is_silenced_only_by_its_name(name: str) -> None:
+    facts = make_facts(name, Severity.MEDIUM)
+    broad = (f"{name.partition('.')[0]}.*",)
+    mutes = (Mute(DEFAULT_RULE), Mute(filter=EventFilter(types=broad)), Mute(filter=EventFilter(scope=SHOP)))
+    rule = RoutingRule(DEFAULT_RULE, EventFilter(), recipients=("ann",))
+
+    assert route(facts, rule, mutes=mutes) == {"ann"}
+    assert route(facts, rule, mutes=(Mute(filter=EventFilter(types=(name,))),)) == set()
+    assert Preferences(Severity.CRITICAL, broad).accepts(facts)
+    assert not Preferences(Severity.INFO, (name,)).accepts(facts)
 
 
 def test_severity_comes_from_the_finding_or_else_the_policy() -> None:
