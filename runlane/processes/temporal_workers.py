@@ -105,7 +105,9 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
     Running activities are then given time to finish.
     """
     client, pool = await unless_stopped(_connect(settings, "runlane-core"), stop)
-    activities = RunActivities(pool, heartbeat_s=BATCH_HEARTBEAT_TIMEOUT_S)
+    activities = RunActivities(
+        pool, heartbeat_s=BATCH_HEARTBEAT_TIMEOUT_S, may_cancel=settings.temporal_may_cancel
+    )
     worker = Worker(
         client,
         task_queue=names.CORE_QUEUE,

@@ -37,7 +37,11 @@ class TemporalServer(EmbeddedServer):
 
     def environment(self) -> dict[str, str]:
         ui = f"http://{LOOPBACK}:{self.state.port('temporal_ui')}"
-        return {"RUNLANE_TEMPORAL_ADDRESS": self.address, "RUNLANE_TEMPORAL_UI_URL": ui}
+        return {
+            "RUNLANE_TEMPORAL_ADDRESS": self.address,
+            "RUNLANE_TEMPORAL_UI_URL": ui,
+            "RUNLANE_TEMPORAL_MAY_CANCEL": "false",
+        }
 
     def spec(self) -> ProcessSpec:
         argv = [str(self.binary.path), "server", "start-dev", "--ip", LOOPBACK, "--log-level", "error"]

@@ -20,7 +20,7 @@ from runlane.registry.scan_jobs.staging import StagingResult, stage_results
 from tests.support.registry.blocked_runs import SELECT_REASON
 from tests.support.registry.run_changes import adopt_run
 from tests.support.registry.run_harness import RunHarness, graph
-from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
+from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll, serve
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -267,3 +267,15 @@ async def test_cancelling_the_workflow_before_it_starts_cancels_the_run(
 
     assert await idle_harness.value("SELECT status FROM job_histories") == "cancelled"
     assert await idle_harness.count_jobs(run_id) == {"cancelled": 2}
+
+
+async def test_request_from_temporal_is_ignored_where_it_may_not_cancel(idle_harness: RunHarness) -> None:
+    run_id = await idle_harness.start(graph(a=[]), count=2)
+    await idle_harness.handle(run_id).cancel()
+
+    host = await enroll(idle_harness.pool, idle_harness.workspace_id)
+    scanning = serve(host, idle_harness.temporal, lambda _step, _job: FakeResult())
+    async with idle_harness.workers(may_cancel=False), scanning:
+        assert await idle_harness.wait_for_result(run_id) == "completed"
+
+    assert await idle_harness.count_jobs(run_id) == {"completed": 2}
