@@ -5,7 +5,7 @@ Source: OpenID Connect Core 1.0, section 3.1; RFC 7636.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import Final
 
@@ -23,6 +23,12 @@ TIMEOUT_S: Final = 30
 CLOCK_SKEW_S: Final = 60
 ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512")
 """Only public-key signatures, even if the provider also advertises `none` or HMAC."""
+
+_ENTRA_PROOF: Final = "xms_edov"
+"""Entra ID has no `email_verified`. This claim says that the owner of the email's domain is verified.
+
+Source: Microsoft's "Optional claims reference".
+"""
 
 log = structlog.get_logger(__name__)
 
@@ -57,13 +63,24 @@ async def verify_code(settings: Settings, code: str, nonce: str, verifier: str) 
                 "check the single sign-on settings.",
                 code="sign_in.rejected",
             )
-        if not {"email", "email_verified"} <= claims.keys() and "userinfo_endpoint" in client.server_metadata:
+        if not _has_verdict(claims) and "userinfo_endpoint" in client.server_metadata:
             # Authlib checks that the user info has the same `sub` as the ID token.
             claims = await client.userinfo(token=token)
-    if claims.get("email_verified") is not True or not isinstance(claims.get("email"), str):
-        detail = "The identity provider did not report a verified email address. Verify yours and try again."
+    if not _is_verified(claims) or not isinstance(claims.get("email"), str):
+        detail = (
+            "The identity provider did not report a verified email address. Verify yours and try again. With "
+            "Microsoft Entra ID, an administrator must add the claims `email` and `xms_edov` to the ID token."
+        )
         raise Unauthenticated(detail, code="sign_in.unverified_email")
     return account, claims["email"]
+
+
+def _has_verdict(claims: Mapping[str, object]) -> bool:
+    return "email" in claims and ("email_verified" in claims or _ENTRA_PROOF in claims)
+
+
+def _is_verified(claims: Mapping[str, object]) -> bool:
+    return claims.get("email_verified", claims.get(_ENTRA_PROOF)) is True
 
 
 @asynccontextmanager

@@ -9,7 +9,6 @@ from typing import Final
 
 from grpc import StatusCode, aio
 from temporalio.api.common.v1 import WorkflowExecution
-from temporalio.api.operatorservice.v1 import ListSearchAttributesRequest
 from temporalio.api.taskqueue.v1 import TaskQueue
 from temporalio.api.workflowservice.v1 import (
     DeleteWorkflowExecutionRequest,
@@ -19,7 +18,7 @@ from temporalio.api.workflowservice.v1 import (
 )
 from temporalio.client import Client
 from temporalio.common import Priority
-from temporalio.service import RPCError
+from temporalio.service import RPCError, RPCStatusCode
 
 from api.health.checks import advise_supervised
 from api.health.model import CHECK_TIMEOUT_S, CheckLevel, CheckResult, describe_error
@@ -57,12 +56,22 @@ async def check_temporal(settings: Settings) -> list[CheckResult]:
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_S):
             client = await temporal.connect(settings.temporal)
-            checks = [*await _check_capabilities(client), *await _check_search_attributes(client)]
-        partitions = await _count_partitions(client)
-        return [*checks, _evaluate_partitions(partitions), await _check_fairness(client, partitions)]
+            checks = [*await _check_capabilities(client), await _check_search_attributes(client)]
+        return [*checks, *await _check_task_queues(client)]
     except (RPCError, RuntimeError, TimeoutError) as error:
         detail = f"{settings.temporal_address}: {describe_error(error)} {TEMPORAL_REMEDY}"
         return [CheckResult("temporal setup", CheckLevel.FAIL, detail)]
+
+
+async def _check_task_queues(client: Client) -> list[CheckResult]:
+    try:
+        partitions = await _count_partitions(client)
+        return [_evaluate_partitions(partitions), await _check_fairness(client, partitions)]
+    except RPCError as error:
+        if error.status not in (RPCStatusCode.PERMISSION_DENIED, RPCStatusCode.UNIMPLEMENTED):
+            raise
+        detail = "This Temporal service does not let Runlane test it. Ask your provider whether it is on."
+        return [CheckResult("temporal fairness", CheckLevel.WARN, detail)]
 
 
 async def _check_capabilities(client: Client) -> list[CheckResult]:
@@ -77,15 +86,28 @@ async def _check_capabilities(client: Client) -> list[CheckResult]:
     return checks
 
 
-async def _check_search_attributes(client: Client) -> list[CheckResult]:
-    response = await client.operator_service.list_search_attributes(
-        ListSearchAttributesRequest(namespace=client.namespace)
-    )
-    missing = sorted(set(SEARCH_ATTRIBUTES) - set(response.custom_attributes))
+async def _check_search_attributes(client: Client) -> CheckResult:
+    found = await asyncio.gather(*(_has_search_attribute(client, name) for name in SEARCH_ATTRIBUTES))
+    missing = [
+        f"{name} ({kind})"
+        for (name, kind), exists in zip(SEARCH_ATTRIBUTES.items(), found, strict=True)
+        if not exists
+    ]
     if missing:
         detail = f"Runs cannot start until these are registered: {', '.join(missing)}."
-        return [CheckResult("temporal search attributes", CheckLevel.FAIL, detail)]
-    return [CheckResult("temporal search attributes", CheckLevel.OK, ", ".join(SEARCH_ATTRIBUTES))]
+        return CheckResult("temporal search attributes", CheckLevel.FAIL, detail)
+    return CheckResult("temporal search attributes", CheckLevel.OK, ", ".join(SEARCH_ATTRIBUTES))
+
+
+async def _has_search_attribute(client: Client, name: str) -> bool:
+    """Use it in a query, because Temporal Cloud does not offer the operator service, which lists them."""
+    try:
+        await client.count_workflows(f"WorkflowId = 'runlane-doctor' AND {name} IS NOT NULL")
+    except RPCError as error:
+        if error.status is not RPCStatusCode.INVALID_ARGUMENT:
+            raise
+        return False
+    return True
 
 
 async def _count_partitions(client: Client) -> int:

@@ -217,6 +217,29 @@ async def test_forged_tokens_are_refused(api: ApiHarness, caller: Caller, provid
         assert text_of(await provider.sign_in(api), "h1") == "Account"
 
 
+@pytest.mark.parametrize(
+    ("claims", "is_accepted"),
+    [
+        ({"xms_edov": True}, True),
+        ({"xms_edov": False}, False),
+        ({}, False),
+        ({"xms_edov": True, "email": None}, False),
+        ({"xms_edov": True, "email_verified": False}, False),
+    ],
+)
+async def test_entra_id_signs_in_only_with_a_verified_domain(
+    api: ApiHarness, caller: Caller, provider: Provider, claims: dict[str, Any], is_accepted: bool
+) -> None:
+    """As in Microsoft's references, only the ID token has `xms_edov`, and nothing has `email_verified`."""
+    await create_link(api, caller.workspace_id)
+    provider.forge = partial(sign, **{"email_verified": None} | claims)
+
+    page = await provider.sign_in(api, email_verified=None)
+
+    assert (text_of(page, "h1") == "Account") == is_accepted
+    assert ("xms_edov" in text_of(page)) != is_accepted
+
+
 async def test_provider_failures_are_explained(api: ApiHarness, provider: Provider) -> None:
     provider.metadata = {"token_endpoint": "http://127.0.0.1:1/"}
     assert "no usable response" in text_of(await provider.sign_in(api))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import redis.asyncio
 from temporalio.client import Client
-from temporalio.service import RPCError
+from temporalio.service import RPCError, RPCStatusCode, _BridgeServiceClient
 
 from api.health.model import CheckLevel, CheckResult, list_failures
 from runlane.cli.doctor import run_doctor
@@ -188,6 +188,26 @@ async def test_default_temporal_settings_are_reported(
     assert levels["temporal fairness"] is CheckLevel.WARN
     assert levels["temporal partitions"] is (CheckLevel.WARN if partitions > 1 else CheckLevel.OK)
     assert levels["temporal search attributes"] is CheckLevel.FAIL
+
+
+async def test_namespace_without_an_operator_service_passes(
+    configure: Configure, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Temporal Cloud answers that service's requests with "Request unauthorized"."""
+    send = _BridgeServiceClient._rpc_call
+
+    async def refuse(client, rpc, *arguments, service, **options):
+        if service == "operator" or rpc == "list_task_queue_partitions":
+            raise RPCError("Request unauthorized.", RPCStatusCode.PERMISSION_DENIED, b"")
+        return await send(client, rpc, *arguments, service=service, **options)
+
+    monkeypatch.setattr(_BridgeServiceClient, "_rpc_call", refuse)
+
+    levels = {check.name: check.level for check in await check_temporal(configure())}
+
+    assert levels["temporal search attributes"] is CheckLevel.OK
+    assert levels["temporal fairness"] is CheckLevel.WARN
+    assert CheckLevel.FAIL not in levels.values()
 
 
 async def test_doctor_imports_without_embedded_extra() -> None:
