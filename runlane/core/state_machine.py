@@ -37,3 +37,9 @@ class StateMachine[StatusT: StrEnum, VerbT: StrEnum]:
         Use this only for an action that always leads to the same status.
         """
         return next(target for (_, v), target in self.transitions.items() if v is verb)
+
+
+def source_statuses_sql[StatusT: StrEnum, VerbT: StrEnum](
+    machine: StateMachine[StatusT, VerbT], verb: VerbT
+) -> str:
+    return ", ".join(f"'{status}'" for status in machine.source_statuses(verb))

@@ -4,14 +4,7 @@ from enum import StrEnum
 
 from sqlalchemy import FromClause
 
-from runlane.core.state_machine import StateMachine
 from runlane.db.query import Condition, inline
-
-
-def source_statuses_sql[StatusT: StrEnum, VerbT: StrEnum](
-    machine: StateMachine[StatusT, VerbT], verb: VerbT
-) -> str:
-    return ", ".join(f"'{status}'" for status in machine.source_statuses(verb))
 
 
 def status_in(table: FromClause, *statuses: StrEnum) -> Condition:

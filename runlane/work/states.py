@@ -9,8 +9,7 @@ from enum import StrEnum
 from typing import Final, Literal
 
 from runlane.core.names import RUN_PREFIX
-from runlane.core.state_machine import StateMachine
-from runlane.db.status_guards import source_statuses_sql
+from runlane.core.state_machine import StateMachine, source_statuses_sql
 from runlane_sdk.errors import Skip
 from runlane_sdk.snoozes import SnoozeLimitReached
 

@@ -4,10 +4,10 @@ from typing import Any, Final
 
 from sqlalchemy import FromClause
 
-from runlane.core.state_machine import StateMachine
+from runlane.core.state_machine import StateMachine, source_statuses_sql
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.query import Condition
-from runlane.db.status_guards import source_statuses_sql, status_in
+from runlane.db.status_guards import status_in
 from runlane.registry.lifecycle.states import (
     JOBS,
     RUNS,

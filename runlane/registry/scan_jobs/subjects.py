@@ -220,6 +220,11 @@ LIMIT $chunk_size""",
 }
 
 
+def has_exclusions_sql(step: str) -> str:
+    """Build a SQL condition for whether a step's new jobs need `skip_excluded`. `step` is a table alias."""
+    return exclusions.exists_sql(f"{step}.workspace_id", f"{step}.run_id")
+
+
 async def skip_excluded(conn: Connection, job_ids: list[UUID]) -> None:
     """Mark those of the new jobs as skipped whose hosts are excluded from scanning."""
     await exclusions.skip_excluded(conn, job_ids)

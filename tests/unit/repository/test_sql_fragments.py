@@ -23,7 +23,7 @@ VOCABULARY = {"AS_LOOKUP", "lookup_sql", "LIVE_JOB", "runnable_sql", "running_sq
 # Rules that any fragment may use. A second copy of one would have to be kept in step with the first.
 SHARED_RULES = {
     "db.parking._OWN": "which parked units a credential may see",
-    "db.status_guards.source_statuses_sql": "the statuses that a state machine allows",
+    "core.state_machine.source_statuses_sql": "the statuses that a state machine allows",
     "db.tables.work.ITEM_VERSION": "must match the index work_items_unseen",
     "inventory.trigger_queue.event_types_sql": "the two forms of a trigger",
     "registry.lifecycle.guards.is_rerun": "whether a job still counts",
