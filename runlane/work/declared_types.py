@@ -87,12 +87,15 @@ class DeclaredType:
         self._schema: Mapping[str, Any] = schema if isinstance(schema, Mapping) else {}
         self._root = root or self
         self._references: dict[str, DeclaredType] = {}
+        self._parts: dict[int, DeclaredType] = {}
 
     def declare(self, schema: object) -> DeclaredType:
-        """Return the type of a part of this type's schema."""
-        if not (isinstance(schema, Mapping) and "$ref" in schema):
-            return DeclaredType(schema, self._root)
+        """Return the type of a part of this type's schema, always the same one, so that cycles are found."""
         root = self._root
+        if not isinstance(schema, Mapping):
+            return DeclaredType(schema, root)
+        if "$ref" not in schema:
+            return root._parts.setdefault(id(schema), DeclaredType(schema, root))
         name = str(schema["$ref"]).removeprefix("#/$defs/")
         if name not in root._references:
             root._references[name] = DeclaredType(root._models.get(name), root)

@@ -60,7 +60,7 @@ def _can_check() -> bool:
 
 
 @cache
-def _build_validator_class() -> Any:
+def _build_validator_class(*, has_name_patterns: bool) -> Any:
     from jsonschema import Draft202012Validator, ValidationError, validators
 
     def check_text(parser: SchemaValidator | None, value: object) -> Iterator[ValidationError]:
@@ -104,7 +104,19 @@ def _build_validator_class() -> Any:
         if len(choices) - len(errors) != 1:
             yield ValidationError("mismatch", context=errors if len(errors) == len(choices) else ())
 
+    def check_extra(validator: Any, extra: object, value: object, schema: Any) -> Iterator[Any]:
+        """Match names with the linear engine. jsonschema would use `re`, which can take for ever."""
+        if not isinstance(value, dict):
+            return
+        names = _list_extra_names(value, schema)
+        if extra is False and names:
+            yield ValidationError("mismatch")
+        elif isinstance(extra, dict):
+            for name in names:
+                yield from validator.descend(value[name], extra, path=name)
+
     keywords = {
+        "additionalProperties": check_extra,
         "anyOf": lambda validator, each, value, _: check_choices(validator, each, value, is_exclusive=False),
         "oneOf": check_tagged,
         **{keyword: partial(check_reference, keyword) for keyword in ("$ref", "$dynamicRef")},
@@ -113,14 +125,27 @@ def _build_validator_class() -> Any:
         # Left to the handler, because hostile input makes the first two slow and the third rounds floats.
         **dict.fromkeys(("patternProperties", "uniqueItems", "multipleOf"), lambda *_: ()),
     }
+    if has_name_patterns:  # It would match them with `re`.
+        keywords["unevaluatedProperties"] = lambda *_: ()
     return validators.extend(Draft202012Validator, keywords)
+
+
+def _list_extra_names(value: Mapping[str, object], schema: Mapping[str, Any]) -> list[str]:
+    known = schema.get("properties", ())
+    patterns = [compile_pattern(each) for each in schema.get("patternProperties", ())]
+    return [
+        name
+        for name in value
+        if name not in known and all(each and not each.isinstance_python(name) for each in patterns)
+    ]
 
 
 @lru_cache(maxsize=1024)
 def _build_validator(schema_json: bytes) -> "Validator":
     from referencing import Registry
 
-    return _build_validator_class()(json.loads(schema_json), registry=Registry())  # Fetches no remote $ref.
+    validator = _build_validator_class(has_name_patterns=b'"patternProperties"' in schema_json)
+    return validator(json.loads(schema_json), registry=Registry())  # Fetches no remote $ref.
 
 
 def compile_schema(schema: Mapping[str, Any]) -> Callable[[str], Iterable[tuple[str, str]]]:
@@ -183,9 +208,9 @@ def _find_errors(validator: "Validator", text: str) -> Iterator[tuple[str, str]]
                 if name not in error.instance:
                     yield ".".join([*path, name]), describe_problem({"type": "missing"})
         elif error.validator == "additionalProperties":
-            for name in error.instance:
-                if name not in (known := error.schema.get("properties", ())):
-                    yield ".".join([*path, name]), describe_unknown_field(name, known)
+            known = error.schema.get("properties", ())
+            for name in _list_extra_names(error.instance, error.schema):
+                yield ".".join([*path, name]), describe_unknown_field(name, known)
         else:
             yield ".".join(path), f"Input should match {' or '.join(islice(_list_rules(error), 20)):.200}"
 

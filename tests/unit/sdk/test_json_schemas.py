@@ -61,3 +61,13 @@ def test_deep_rule_is_read_with_a_changed_model() -> None:
 
     for written in (None, declare(TAGGED)):
         assert Reader().read(nest(LEVELS), written, declare(changed), "input") == nest(LEVELS)
+
+
+@pytest.mark.parametrize("extra", [False, {"type": "string"}])
+def test_names_are_matched_without_backtracking(extra: object) -> None:
+    schema = {"patternProperties": {"^([a-z]+-?)+$": {}}, "additionalProperties": extra}
+    schema["unevaluatedProperties"] = False
+    other = "a" * 100 + "_"
+
+    assert list_schema_errors(schema, {"a-b": 1}, "it") == {}
+    assert list(list_schema_errors(schema, {"a-b": 1, other: 1}, "it")) == [f"it.{other}"]

@@ -36,6 +36,10 @@ def tree(**fields: Any) -> Any:
     return model(title="Node", children=(GenericAlias(list, ForwardRef("Node")), []), **fields)
 
 
+def chain(**fields: Any) -> Any:
+    return model(title="Link", next=(ForwardRef("Link | None"), None), **fields)
+
+
 class Settings(BaseModel):
     colour: str = "red"
 
@@ -52,6 +56,8 @@ FITTING: list[tuple[object, Any, Any]] = [
     ([{"a": 1}], list[model(a=int)], list[model(title="Renamed", a=int, b=(int, 0))]),  # type: ignore[misc]
     ({"k": {"a": 1}}, dict[str, model(a=int)], dict[str, model(a=int, b=(int, 0))]),  # type: ignore[misc]
     ({"children": [{"children": []}]}, tree(), tree(label=(str, ""))),
+    ({"next": {"next": None}}, chain(), chain(label=(str, ""))),
+    ({"a": {"next": None}}, model(a=chain()), model(a=chain(), label=(str, ""))),
     ({"a": 1, "b": 2}, model(a=int, b=int), model("allow", a=int)),
     ("a", Literal["a", "b"], Literal["a", "b", "c"]),
     ("a", Literal["a", "b"], Literal["a"]),
@@ -164,6 +170,11 @@ def test_misfit_names_its_field_and_the_types_do_not_cover_it(
 def test_new_member_of_a_union_does_not_take_over_a_stored_value(value: object, old: Any, new: Any) -> None:
     with pytest.raises(Misfit, match="would now be read as"):
         read(value, old, new)
+
+
+def test_recursive_union_is_compared_to_its_end() -> None:
+    assert covers(declare(chain(label=(str, ""))), declare(chain()))
+    assert not covers(declare(chain(label=str)), declare(chain()))
 
 
 def test_only_a_default_or_an_ignored_field_is_dropped() -> None:
