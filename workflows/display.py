@@ -12,7 +12,8 @@ from typing import Final
 
 MAX_SUMMARY_BYTES: Final = 360
 MAX_DETAILS_BYTES: Final = 19_000
-MAX_KEYWORD_BYTES: Final = 255
+MAX_KEYWORD_CHARS: Final = 255
+"""The width of a keyword's column, if Temporal keeps search attributes in SQL."""
 MAX_KEYWORD_LIST_BYTES: Final = 1_950
 _MARKER: Final = " ..."
 
@@ -30,7 +31,9 @@ def to_details(text: str) -> str:
 
 
 def to_keyword(text: str) -> str:
-    return _shorten(text, MAX_KEYWORD_BYTES)
+    if len(text) > MAX_KEYWORD_CHARS:
+        text = text[: MAX_KEYWORD_CHARS - len(_MARKER)] + _MARKER
+    return _shorten(text, MAX_KEYWORD_LIST_BYTES - len("[]"))
 
 
 def to_keywords(texts: Sequence[str]) -> list[str]:

@@ -2,7 +2,7 @@ import json
 
 import pytest
 
-from workflows.display import to_details, to_keywords, to_summary
+from workflows.display import to_details, to_keyword, to_keywords, to_summary
 
 LINK = " · [Open](https://runlane.example.test/console/runs/1)"
 
@@ -20,6 +20,8 @@ def test_texts_fit_temporals_limits_in_bytes(letter):
 def test_short_texts_stay_whole():
     assert to_summary("charge:\n task:pay", LINK) == f"charge: task:pay{LINK}"
     assert to_keywords(["wait", "task:pay"]) == ["wait", "task:pay"]
+    assert to_keyword("é" * 255) == "é" * 255
+    assert len(to_keyword("é" * 256)) == 255
 
 
 def test_link_that_leaves_no_room_is_left_out():
