@@ -89,12 +89,12 @@ class SharedProcess:
         self._children = set(list_children())
         self._max_memory = leftovers.read_peak_memory() + max_growth_mb * _MIB
         self._is_stopping = False
+        self._watch_callbacks()
 
     def run(self) -> NoReturn:
         _allow_more_open_files()
         # By default, all attempts together could have only a few calls of `asyncio.to_thread` under way.
         self.loop.set_default_executor(ThreadPoolExecutor(MAX_SEATS, "asyncio"))
-        self._watch_callbacks()
         ownership.install()
         self.pulse.start()
         threading.Thread(target=self._listen, daemon=True).start()
@@ -167,8 +167,8 @@ class SharedProcess:
         return any(is_running and pid not in known for pid, is_running in list_children().items())
 
     def _watch_callbacks(self) -> None:
-        """Note each step of a task, which the event loop runs as a callback."""
-        call_soon = self.loop.call_soon
+        """Note each timer and each step of a task, which the event loop runs as callbacks."""
+        call_soon, call_at = self.loop.call_soon, self.loop.call_at
 
         def schedule(callback: Callable[..., Any], *args: Any, context: Context | None = None) -> Any:
             task = getattr(callback, "__self__", None)
@@ -176,7 +176,11 @@ class SharedProcess:
                 owner.belongings.tasks.add(task)
             return call_soon(self._run_callback, callback, *args, context=context)
 
+        def schedule_at(when: float, *call: Any, context: Context | None = None) -> Any:
+            return call_at(when, self._run_callback, *call, context=context)
+
         self.loop.call_soon = schedule  # type: ignore[method-assign,assignment]
+        self.loop.call_at = schedule_at  # type: ignore[method-assign,assignment]
 
     def _run_callback(self, callback: Callable[..., Any], *args: Any) -> None:
         owner = OWNER.get()

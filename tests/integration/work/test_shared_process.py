@@ -249,6 +249,12 @@ async def test_blocking_function_is_isolated_but_not_interrupted(app: App) -> No
     assert "no longer shares a process" in await app.log_of(blocker)
 
 
+async def test_blocking_timer_isolates_the_function_that_set_it(app: App) -> None:
+    async with app.worker():
+        assert await app.outcomes(await app.disturb("block_in_timer")) == ["done"]
+    assert list(app.isolated) == ["disturb"]
+
+
 async def test_short_blocking_calls_add_up(app: App) -> None:
     async with app.worker():
         assert await app.outcomes(await app.disturb("block_briefly")) == ["done"]

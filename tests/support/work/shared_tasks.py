@@ -268,6 +268,9 @@ async def _disturb(folder: Path, how: str, fails: bool = False) -> int:
             _match_slowly()
         case "block_once":
             time.sleep(1.5)  # noqa: ASYNC251
+        case "block_in_timer":
+            asyncio.get_running_loop().call_later(0.01, time.sleep, 1.5)
+            await asyncio.sleep(0.1)
         case "block_briefly":
             for _ in range(8):
                 time.sleep(0.15)  # noqa: ASYNC251
