@@ -56,6 +56,8 @@ SELECT EXISTS (SELECT FROM stopping WHERE workspace_id = $1 AND key = $2)
   OR EXISTS (SELECT FROM job_histories WHERE workspace_id = $1 AND key = $2 AND closed_at IS NULL)
 """
 
+_IS_STOPPING: Final = f"WITH {_STOPPING} SELECT EXISTS (SELECT FROM stopping WHERE id = $1)"
+
 # For the run `h`, whose workflow's current version is `current`.
 # Indexes: job_histories_turns, job_histories_limited.
 _TURN_COLUMNS: Final = """h.id, (current ->> 'concurrency')::int AS concurrency, current ->> 'per' AS per,
@@ -138,6 +140,11 @@ async def is_key_busy(conn: Connection, workspace_id: UUID, key: str) -> bool:
     An open run with the key counts too, because it can be cancelled before the new run is stored.
     """
     return bool(await conn.fetchval(_IS_KEY_BUSY, workspace_id, key))
+
+
+async def may_pass_turn(conn: Connection, run: LockedRun) -> bool:
+    """Return whether a loop's next iteration may take over a run's key and place now."""
+    return not ((run.key or run.concurrency_key) and await conn.fetchval(_IS_STOPPING, run.id))
 
 
 async def take_turn(

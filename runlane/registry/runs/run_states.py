@@ -29,7 +29,7 @@ from runlane.registry.lifecycle.waits import has_live_jobs
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane_sdk._engine.cancellation import list_stoppable
 from runlane_sdk._engine.job_specs import RESULT_REUSED
-from runlane_sdk._engine.linked_runs import MIN_WAIT, UNANSWERED
+from runlane_sdk._engine.linked_runs import MIN_WAIT, REFUSALS, UNANSWERED
 from runlane_sdk._engine.run_state import ChainState, LiveJobs, RunState, StopState
 from runlane_sdk._engine.step_graph import (
     WORKFLOW_TOOLSET,
@@ -125,6 +125,9 @@ SELECT s.step_id, s.tool_id, s.status, s.tolerance, s.jobs_total, s.condition, s
     {AS_LOOKUP}) AS undoes_unread,
   s.tool_id = '{WorkflowTool.CHILD}' AND s.status = '{StepStatus.FAILED}'
     AND NOT {_has_job_sql(f"status = {FAILED} AND reason NOT IN {UNANSWERED}")} AS is_unanswered,
+  s.tool_id = '{WorkflowTool.CHILD}' AND (s.status = '{StepStatus.FAILED}' OR s.is_over)
+    AND {_has_job_sql(f"status = {FAILED}")}
+    AND NOT {_has_job_sql(f"status = {FAILED} AND reason NOT IN {REFUSALS}")} AS has_refused_children,
   s.tolerance IS NOT NULL AND (s.status = '{StepStatus.COMPLETED}' OR s.is_over)
     AND {_has_job_sql(f"status IN ({FAILED}, '{JobStatus.CANCELLED}')")} AS has_failed_jobs,
   s.warning, s.is_watched, s.is_over, c.*

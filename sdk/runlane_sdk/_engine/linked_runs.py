@@ -30,7 +30,8 @@ CHILD_NOT_STARTED: Final = "child_not_started"
 CHILD_UNSETTLED: Final = "child_unsettled"
 """The reasons for which the job of a child fails. No tolerance covers the last one."""
 
-UNANSWERED: Final = ("refused", "not_approved", "not_received")
+REFUSALS: Final = ("refused", "not_approved")
+UNANSWERED: Final = (*REFUSALS, "not_received")
 """The reasons for which a job fails because of what a person or a sender has said, or has not said."""
 
 _PASSED_ON_REASONS: Final = (*UNANSWERED, "task_failed")

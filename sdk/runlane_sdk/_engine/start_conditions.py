@@ -93,7 +93,7 @@ class _Starts:
     def _has_failure_to_handle(self, handler: Step) -> bool:
         """A refusal concerns a handler only if a step that it needs has started, such as the approval."""
         failed = [s for s in self._upstream(handler) if has_failed(s, has_timed_out=self._has_timed_out)]
-        refused = {step.step_id for step in failed if step.is_approval and step.status is StepStatus.FAILED}
+        refused = {step.step_id for step in failed if step.is_refused}
         if len(failed) > len(refused):
             return True
         return bool(refused) and any(self._has_started(self._steps[need], refused) for need in handler.needs)

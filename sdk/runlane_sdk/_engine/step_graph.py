@@ -123,6 +123,8 @@ class Step:
     """Whether it is an undo that has left a child alone, because another run has reused its result."""
     is_unanswered: bool = False
     """Whether it is a child step that has failed only because children were refused, or waited in vain."""
+    has_refused_children: bool = False
+    """Whether its children have ended, and each that has failed was not given an approval."""
     duration_s: float | None = field(default=None, compare=False)
     """The time from its start to its end, for display. No rule depends on it."""
 
@@ -150,6 +152,10 @@ class Step:
     @property
     def is_approval(self) -> bool:
         return self.tool_id == WorkflowTool.APPROVAL
+
+    @property
+    def is_refused(self) -> bool:
+        return self.status is StepStatus.FAILED and (self.is_approval or self.has_refused_children)
 
     @property
     def is_receive(self) -> bool:

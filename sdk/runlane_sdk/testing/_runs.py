@@ -279,6 +279,7 @@ class InlineRun:
         links: RunLinks,
         validation: InputValidation,
         now: datetime,
+        concurrency_key: str | None,
     ) -> None:
         definition = program.definition
         self.id = run_id
@@ -295,7 +296,7 @@ class InlineRun:
         self.created_at = now
         self.closed_at: datetime | None = None
         self.deadline = links.expires_at
-        self.concurrency_key = definition.build_concurrency_key(program.input)
+        self.concurrency_key = concurrency_key
         self.is_queued = True
         self.is_reused = False
         """Whether a parent that did not start it has taken its result."""

@@ -4,7 +4,7 @@ from collections import Counter
 from datetime import datetime
 
 from runlane_sdk._engine.job_specs import NO_LIST, RESULT_REUSED
-from runlane_sdk._engine.linked_runs import CHILD_UNSETTLED, MIN_WAIT, UNANSWERED, ChildOutcome
+from runlane_sdk._engine.linked_runs import CHILD_UNSETTLED, MIN_WAIT, REFUSALS, UNANSWERED, ChildOutcome
 from runlane_sdk._engine.run_state import ChainState, LiveJobs, RunState
 from runlane_sdk._engine.step_graph import Step, StepCounts, StepStatus, WorkflowTool, is_saga
 from runlane_sdk.testing._runs import InlineRun, InlineStep, Job, JobStatus, Outcome
@@ -65,10 +65,14 @@ def load_step(run: InlineRun, step: InlineStep) -> Step:
         undoes_unread=bool(step.unread),
         is_contested=step.status is StepStatus.FAILED
         and any(j.outcome.reason == RESULT_REUSED for j in jobs),
-        is_unanswered=step.uses(WorkflowTool.CHILD)
-        and step.status is StepStatus.FAILED
-        and all(job.outcome.reason in UNANSWERED for job in step.list_jobs(JobStatus.FAILED)),
+        is_unanswered=step.status is StepStatus.FAILED and _have_children_failed_for(step, UNANSWERED),
+        has_refused_children=_have_children_failed_for(step, REFUSALS),
     )
+
+
+def _have_children_failed_for(step: InlineStep, reasons: tuple[str, ...]) -> bool:
+    failed = step.list_jobs(JobStatus.FAILED) if step.uses(WorkflowTool.CHILD) else []
+    return bool(failed) and all(job.outcome.reason in reasons for job in failed)
 
 
 def count_jobs(step: InlineStep) -> StepCounts:

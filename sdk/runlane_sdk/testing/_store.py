@@ -101,7 +101,9 @@ class RunStore:
             self.give_up(failed)
         # The rules compare IDs to tell which of two runs is older.
         run_id = UUID(int=(len(self.runs) + 1) << 96 | uuid4().int >> 32)
-        run = InlineRun(run_id, program, key, links, validation, self.world.now)
+        current = self.definitions.get(program.definition.name, program.definition)
+        turn = (current if current.concurrency else program.definition).build_concurrency_key(program.input)
+        run = InlineRun(run_id, program, key, links, validation, self.world.now, turn)
         self.runs[str(run.id)] = run
         self.open_runs.append(run)
         return run

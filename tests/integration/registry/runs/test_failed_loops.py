@@ -196,6 +196,18 @@ async def test_loop_whose_wait_has_expired_frees_its_key(server):
     assert (await server.click("3"))["is_started"]
 
 
+async def test_loop_that_times_out_at_work_keeps_its_key(server):
+    await server.save("cart", ACCOUNT, timeout="1h")
+    run_id = UUID((await server.click("3"))["run_id"])
+    await server.claim()
+
+    await server.engine.time_out(run_id)
+
+    await server.claim()
+    assert await server.read_statuses(run_id) == ["failed"]
+    assert not (await server.click("4"))["is_started"]
+
+
 async def test_timer_without_a_valid_time_is_a_failure(shop):
     pause = {"run": "wait", "needs": ["click"], "config": {"until": "click"}}
     await shop.save("cart", ACCOUNT, jobs=ACCOUNT["jobs"] | {"pause": pause, "add": echo("pause")})

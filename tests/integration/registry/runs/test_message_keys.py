@@ -1,11 +1,12 @@
 """A loop's idempotency keys follow its messages through a restore."""
 
 from itertools import permutations
+from uuid import UUID
 
 import pytest
 
 from runlane.registry.definitions.model import parse_definition
-from runlane_sdk._engine.message_keys import list_order_dependent
+from runlane_sdk._engine.message_keys import combine_seeds, list_order_dependent
 from tests.support.registry.manual_runs import expire_runs
 from tests.support.registry.shops import CART, call
 from tests.support.registry.task_steps import echo
@@ -53,6 +54,13 @@ async def test_effects_keep_their_keys_in_every_order(server, is_open):
 
         assert {value: after[value] for value in before} == before
         assert len(list_distinct(after)) == 6
+
+
+def test_step_below_several_messages_has_one_seed_in_every_order():
+    seeds = [UUID(int=number) for number in range(3)]
+
+    assert {combine_seeds(order) for order in permutations(seeds)} == {combine_seeds(seeds)}
+    assert combine_seeds(seeds[:2]) != combine_seeds(seeds[1:])
 
 
 async def test_equal_message_keys_of_two_accounts_give_different_keys(server):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.registry.shops import undo
+from tests.support.registry.shops import call, undo
 from tests.support.registry.task_steps import echo
 
 pytestmark = pytest.mark.integration
@@ -71,6 +71,19 @@ async def test_handler_runs_if_something_else_has_failed_too(shop):
     await shop.do("migrate", "fail")
 
     assert await complete_all(shop) == {"roll_back"}
+
+
+@pytest.mark.parametrize("is_refused", [True, False])
+async def test_refusal_in_a_child_counts_as_one_but_its_failure_does_not(shop, is_refused):
+    await shop.save("review", {"jobs": {"ask": {"run": "approval"}, "sign": echo("ask")}})
+    await start_gated(shop, JOBS | {"gate": call("review", "build")})
+    child = (await shop.list_runs())[-1].id
+
+    await shop.post(child, f"steps/ask/{'refuse' if is_refused else 'approve'}")
+    if not is_refused:
+        await shop.do("sign", "fail")
+
+    assert await complete_all(shop) == AFTER_REFUSAL | (set() if is_refused else {"roll_back", "page"})
 
 
 async def test_saving_names_the_handlers_that_a_refusal_skips(flow):

@@ -66,6 +66,37 @@ async def test_rerun_waits_too(flow, guard):
     assert len(await flow.claim()) == 1
 
 
+@pytest.mark.parametrize("guard", GUARDS)
+async def test_next_iteration_waits_for_a_child_that_was_called_off(server, guard):
+    server.flow.stops_at_once = False
+    await server.save("helper", {"jobs": WORK})
+    jobs = {"bell": echo(), "help": call("helper") | {"unless": "bell"}, "again": echo("bell")}
+    await server.save("spin", {"jobs": jobs, "repeat": "again"}, **GUARDS[guard])
+    run_id = await server.start("spin")
+    await server.claim()
+
+    await server.do("bell")
+    await server.do("again", result={})
+
+    assert (await server.claim(), await server.read_statuses(run_id)) == ([], ["running"])
+    server.flow.stops_at_once = True
+    server.flow.replace_workflow(run_id)  # In place of its timer.
+    assert {task.step_id for task in await server.claim()} == {"bell", "work"}
+
+
+async def test_reruns_obey_a_limit_that_was_added_later(shop):
+    await shop.save("export", {"jobs": WORK})
+    runs = [await shop.start("export") for _ in range(3)]
+    for run_id in runs:
+        await shop.do("work", "fail", run_id=run_id)
+    await shop.claim()
+
+    await shop.save("export", {"jobs": WORK}, concurrency=1)
+    reruns = [await shop.rerun(run_id, failed=True) for run_id in runs]
+
+    assert await list_working(shop, reruns) == [0]
+
+
 async def test_signal_is_accepted_while_its_new_run_waits(server):
     server.flow.stops_at_once = False
     await server.save("tally", {"key": "all", "jobs": {"click": {"run": "receive"}, "add": echo("click")}})
