@@ -277,7 +277,9 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     if found.get("unread_values"):
         fields.append(("UNREAD VALUES", f"runlane api GET runs/{found['id']}/unread-values"))
     if found.get("holds_key"):
-        fields.append(("SIGNALS WAIT", f"Rerun it with --failed, or: runlane run give-up {found['id']}"))
+        fields.append(
+            ("SIGNALS WAIT", f"Rerun it with --failed, or: runlane run cancel {found['id']} --give-up")
+        )
     if found["successor_id"]:
         fields.append(("RERUN AS", found["successor_id"]))
     fields += [(name.upper(), found[name]) for name in ("key", "timeout_s", "scheduled_at") if found[name]]
@@ -443,12 +445,19 @@ def list_runs(
 def cancel(
     filters: RunFilters,
     run: OneRun = None,
+    give_up: Annotated[
+        bool,
+        typer.Option("--give-up", help="Give up a failed loop, so that the next signal starts a new one."),
+    ] = False,
     reason: Reason = None,
     yes: Yes = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Cancel a run, or all unfinished runs that match the filters. This cannot be undone."""
     require_run_or_filters(run, filters)
+    if give_up:
+        _give_up(run, reason, as_json=as_json)
+        return
     if run is None:
         apply_to_matches("cancel", filters, reason, yes=yes, as_json=as_json)
         return
@@ -469,6 +478,14 @@ def cancel(
     print_result(result, text, as_json=as_json)
 
 
+def _give_up(run: str | None, reason: str | None, *, as_json: bool) -> None:
+    if run is None:
+        raise CommandError("--give-up takes one run. Name it instead of using filters.", ExitCode.USAGE)
+    with open_client() as client:
+        result = client.post(f"{PATH}/{client.resolve(PATH, run)}/give-up", {"reason": reason})
+    print_result(result, f"Gave up the loop of run {result['run_id']}. Its key is free.", as_json=as_json)
+
+
 @app.command("pause")
 def pause(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
     """Pause a run. Running jobs finish, but no new jobs start."""
@@ -484,17 +501,6 @@ def resume(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/resume", {"reason": reason})
     print_result(result, f"Resumed run {result['run_id']} ({result['status']}).", as_json=as_json)
-
-
-@app.command("give-up")
-def give_up(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Give up a failed loop, so that the next signal for its key starts a new one.
-
-    The signals that wait behind it stay listed as unread.
-    """
-    with open_client() as client:
-        result = client.post(f"{PATH}/{client.resolve(PATH, run)}/give-up", {"reason": reason})
-    print_result(result, f"Gave up the loop of run {result['run_id']}. Its key is free.", as_json=as_json)
 
 
 @app.command("rerun")

@@ -41,7 +41,7 @@ def describe_queueing(run_id: UUID) -> str:
     return (
         "The loop has failed, and new signals wait behind it. To read them, continue it with `runlane run "
         f"rerun {run_id} --failed`. To let the next signal start a new loop, use "
-        f"`runlane run give-up {run_id}`."
+        f"`runlane run cancel {run_id} --give-up`."
     )
 
 

@@ -72,7 +72,7 @@ async def test_one_event_says_that_signals_wait(server):
     await asyncio.gather(*map(server.click, "123"))
 
     (alert,) = await list_alerts(server)
-    assert f"runlane run give-up {failed}" in alert
+    assert f"runlane run cancel {failed} --give-up" in alert
 
 
 async def test_signal_to_the_run_itself_is_still_refused(shop):
@@ -119,6 +119,15 @@ async def test_loop_is_given_up_in_the_console_and_that_is_audited(server, api, 
     assert (
         await server.pool.fetchval("SELECT count(*) FROM outbox WHERE data ->> 'action' = 'run.give_up'") == 1
     )
+
+
+async def test_loop_is_given_up_from_the_command_line(server, terminal):
+    failed = await fail_on_twenty(server)
+
+    done = await terminal.run("run", "cancel", str(failed), "--give-up")
+
+    assert "Its key is free" in done.err
+    assert (await server.click("4"))["is_started"]
 
 
 async def test_value_that_a_completed_step_has_used_is_not_listed(shop):
