@@ -27,7 +27,7 @@ class _WorkflowRun(Branch):
         "workflow.run.held",
         automation.RunPayload,
         Severity.MEDIUM,
-        "runlane.registry.runs.chains",
+        "runlane.registry.runs.sent_values",
         outbound=True,
     )
     cancelled: Final = transient(
