@@ -70,6 +70,7 @@ CREATE TABLE api_keys (
     last_used_at timestamp with time zone,
     issuers uuid[] DEFAULT '{}'::uuid[] NOT NULL,
     is_single_use boolean DEFAULT false NOT NULL,
+    holder text,
     CONSTRAINT api_keys_check CHECK (((network_id IS NULL) OR ((workspace_id IS NOT NULL) AND (permissions = '{worker:join}'::text[])))),
     CONSTRAINT api_keys_digest_check CHECK ((length(digest) = 32)),
     CONSTRAINT api_keys_name_check CHECK (((length(name) >= 1) AND (length(name) <= 100))),
@@ -80,6 +81,7 @@ ALTER TABLE ONLY api_keys FORCE ROW LEVEL SECURITY;
 COMMENT ON COLUMN api_keys.workspace_id IS 'NULL for platform keys.';
 COMMENT ON COLUMN api_keys.network_id IS 'Workers enrolled with this key are bound to this network.';
 COMMENT ON COLUMN api_keys.digest IS 'HMAC-SHA256 of the key, using the configured pepper.';
+COMMENT ON COLUMN api_keys.holder IS 'The member who issued it, unless it is marked as a service''s key.';
 ALTER TABLE ONLY api_keys
     ADD CONSTRAINT api_keys_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY api_keys

@@ -8,6 +8,8 @@ from fastapi import Path, Query
 from api.definitions.schemas import (
     CodeToCheck,
     DefinitionSaved,
+    HandedOver,
+    HandOver,
     NewDefinition,
     ReleaseQuery,
     Rollback,
@@ -110,6 +112,15 @@ async def roll_back(access: WorkspaceAdmin, resources: AppResources, body: Rollb
             )
         found = await check.check_release(conn, access.workspace_id, release.name)
     return RolledBack(release=release.name, check=found.to_check())
+
+
+@router.post("/releases/hand-over", responses=problems(NotFound))
+async def hand_over(access: WorkspaceAdmin, resources: AppResources, body: HandOver) -> HandedOver:
+    """Give one application's workflow to another application. Open runs keep their release."""
+    audit = access.audit_context(body.reason)
+    async with resources.system_connection(access.workspace_id) as conn, conn.transaction():
+        release = await activation.hand_over(conn, access.workspace_id, body.workflow, body.to, audit)
+    return HandedOver(release=release.name)
 
 
 @router.post("/releases/check", responses=problems(Conflict))

@@ -52,6 +52,20 @@ class Rollback(ReasonRequest):
     )
 
 
+class HandOver(ReasonRequest):
+    """A request to give one application's workflow to another."""
+
+    workflow: _Name
+    to: _Name = Field(description="An application whose current release has a workflow of that name.")
+
+
+@read_model
+class HandedOver:
+    """The result of a hand-over."""
+
+    release: str = described("The release that the workflow's new runs use.")
+
+
 @read_model
 class RolledBack:
     """The result of a rollback."""

@@ -54,6 +54,7 @@ class LoadedCode(BaseModel):
     model_config = ConfigDict(frozen=True)
 
     application: Annotated[str, StringConstraints(min_length=1, max_length=256)]
+    is_unnamed: bool = False
     revision: Annotated[str, StringConstraints(min_length=1, max_length=128)]
     modules: tuple[str, ...]
     workflows: tuple[WorkflowSpec, ...]

@@ -38,6 +38,7 @@ from runlane.db.tables import (
     workspaces,
 )
 from runlane.workspaces.issuers import MAX_ISSUERS, MEMBER_QUOTA, end_sign_ins, revoke_workers, select_names
+from runlane.workspaces.key_holders import select_holders
 
 _PREFIX_LENGTH: Final = 12
 _ALPHABET: Final = "abcdefghijkmnpqrstuvwxyz23456789"
@@ -160,6 +161,8 @@ class ApiKeyRow:
     last_used_at: datetime | None
     network: str | None
     issued_by: list[str]
+    counts_as: list[str]
+    """The members whom `prevent_self_approval` takes it for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,6 +299,9 @@ async def create_key(conn: Connection, key: NewKey, pepper: bytes, actor: Actor 
         "prefix": prefix,
         "digest": hash_secret(plaintext, pepper),
     }
+    if key.issuers:
+        issuer = select(members.c.subject).filter_by(workspace_id=key.workspace_id, id=key.issuers[0])
+        values["holder"] = issuer.scalar_subquery()
     key_id = await query.fetch_value(conn, insert(api_keys).values(values).returning(api_keys.c.id))
     if key.workspace_id is not None and not set(permissions).isdisjoint(RECIPIENT_PERMISSIONS):
         await _check_recipient_limit(conn, key.workspace_id)
@@ -443,7 +449,12 @@ async def list_keys(conn: Connection, workspace_id: UUID | None = None) -> list[
     workspace = func.coalesce(workspaces.c.name, "(platform)")
     issued_by = select_names(api_keys.c.workspace_id, api_keys.c.issuers)
     columns = query.columns(
-        api_keys, ApiKeyRow, issued_by=issued_by, workspace=workspace, network=internal_networks.c.name
+        api_keys,
+        ApiKeyRow,
+        issued_by=issued_by,
+        counts_as=select_holders(api_keys.c.workspace_id, api_keys.c.name),
+        workspace=workspace,
+        network=internal_networks.c.name,
     )
     statement = (
         _ACTIVE_KEYS.outerjoin(internal_networks, internal_networks.c.id == api_keys.c.network_id)

@@ -12,7 +12,7 @@ from api.console.forms import Field, Form
 from api.console.routing import Context, action, page
 from api.schemas import Name, ReasonRequest, RequestModel
 from runlane.db.crud import require_found
-from runlane.workspaces import api_keys
+from runlane.workspaces import api_keys, key_holders
 from runlane.workspaces.api_keys import ALL_PERMISSIONS, ApiKeyRow, NewKey, Permission
 
 
@@ -56,6 +56,7 @@ async def list_keys(context: Context) -> View:
         Column("Name", "name", "m"),
         Column("Permissions", lambda key: format_permissions(key.permissions)),
         Column("Issued by", lambda key: key.issued_by or "Operator", "m"),
+        Column("Counts as", "counts_as", "m"),
         Column("Created", "created_at", "xs"),
         Column("Last used", lambda key: key.last_used_at or "Never", "xs"),
         Column("Expires", lambda key: key.expires_at or "Never", "xs"),
@@ -64,7 +65,12 @@ async def list_keys(context: Context) -> View:
         keys,
         columns,
         empty="No API keys yet. Create one for the command line, a script or a scan worker.",
-        actions=lambda key: [f"/keys/{key.id}/rotate", f"/keys/{key.id}/revoke"],
+        actions=lambda key: [
+            f"/keys/{key.id}/{verb}"
+            for verb in ("rotate", "mark-service", "revoke")
+            if verb != "mark-service"
+            or (key.counts_as and context.access.principal.name not in key.counts_as)
+        ],
     )
     return View("API keys", [table], actions=["/keys/new"])
 
@@ -103,6 +109,22 @@ async def rotate_key(context: Context, key_id: UUID) -> Form:
     fields = [Field("hours", "Hours until the old key expires")]
     text = f"Replace “{key.name}” with a key that you issue. Its scan workers pass to the new key."
     return Form(text, submit, model=RotationForm, fields=fields)
+
+
+@action("/keys/{key_id:uuid}/mark-service", Permission.WORKSPACE_ADMIN, "Mark as a service's key")
+async def mark_as_service(context: Context, key_id: UUID) -> Form:
+    access, key = context.access, await _get_key(context, key_id)
+
+    async def submit(body: ReasonRequest) -> None:
+        access.principal.require_grantable(key.permissions)
+        audit = access.audit_context(body.reason)
+        await key_holders.mark_as_service(access.conn, access.workspace_id, key_id, audit)
+
+    text = (
+        f"Mark “{key.name}” as a service's key? Whoever issued it can then approve the runs that it starts, "
+        "also those that are waiting."
+    )
+    return Form(text, submit, "Key marked.")
 
 
 @action("/keys/{key_id:uuid}/revoke", Permission.WORKSPACE_ADMIN, "Revoke", "danger")

@@ -48,6 +48,7 @@ class AuditAction(StrEnum):
     CREDENTIAL_UPDATE = "credential.update"
     RELEASE_ADD = "release.add"
     RELEASE_DEPLOY = "release.deploy"
+    RELEASE_HAND_OVER = "release.hand_over"
     RELEASE_ROLLBACK = "release.rollback"
     DELIVERY_REPLAY = "delivery.replay"
     DELIVERIES_REPLAY = "deliveries.replay"
@@ -68,6 +69,7 @@ class AuditAction(StrEnum):
     ADVISORY_PROCESS = "advisory.process"
     ADVISORY_REMOVE = "advisory.remove"
     ADVISORY_SYNC = "advisory.sync"
+    KEY_MARK_SERVICE = "key.mark_service"
     LANE_PAUSE = "lane.pause"
     LANE_RESUME = "lane.resume"
     MEMBER_PASSWORD_SET = "member.password_set"  # noqa: S105

@@ -39,7 +39,8 @@ workspace_app = typer.Typer(no_args_is_help=True, help="Create, configure and de
 KEY_COLUMNS: Final = (
     Column("ID", "id"), Column("WORKSPACE", "workspace"), Column("NAME", "name"),
     Column("PERMISSIONS", "permissions"), Column("NETWORK", "network"), Column("ISSUED BY", "issued_by"),
-    Column("CREATED", "created_at"), Column("EXPIRES", "expires_at"), Column("LAST USED", "last_used_at"),
+    Column("COUNTS AS", "counts_as"), Column("CREATED", "created_at"), Column("EXPIRES", "expires_at"),
+    Column("LAST USED", "last_used_at"),
 )  # fmt: skip
 _WORKSPACE_COLUMNS: Final = (
     Column("ID", "id", full_id=True), Column("NAME", "name"), Column("ALLOWED NETWORKS", "allowed_networks"),
@@ -408,6 +409,21 @@ def rotate(
         f"The old key expires in {overlap:g} h.",
         as_json=as_json,
     )
+
+
+@key_app.command("mark-service")
+def mark_as_service(key: Key, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Mark an API key as a service's, so that the member who issued it may approve its runs."""
+    from runlane.bridge.bus.audit import AuditContext
+    from runlane.workspaces import key_holders
+
+    key_id = _resolve_key(key)
+
+    async def operation(conn: Connection) -> None:
+        await key_holders.mark_as_service(conn, None, key_id, AuditContext(reason=reason))
+
+    asyncio.run(in_transaction(load_settings(), operation))
+    print_result({"id": str(key_id)}, f"Key {key} now counts as no member.", as_json=as_json)
 
 
 @key_app.command("revoke")

@@ -154,6 +154,7 @@ api_keys = table(
     nullable("last_used_at", Timestamp),
     required("issuers", ARRAY(sa.Uuid), default="'{}'"),
     required("is_single_use", sa.Boolean, default="false"),
+    nullable("holder", sa.Text),  # The member who issued it, unless it is marked as a service's key.
     unique("prefix"),
     unique("workspace_id", "id"),
     tenant_fk("network_id", "internal_networks"),

@@ -7,6 +7,7 @@ role and the caller's transaction.
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from shlex import join
 from typing import Final
 from uuid import UUID
 
@@ -109,6 +110,35 @@ async def restore_missing(conn: Connection, release: Release, names: Collection[
     for name in sorted(release.workflows.keys() & names):
         async with parking.isolate(conn, LOOP, f"{release.workspace_id}/{name}"):
             await _save(conn, release, name, _build_author(release), is_deploy=False)
+
+
+async def hand_over(
+    conn: Connection, workspace_id: UUID, name: str, application: str, audit: AuditContext
+) -> Release:
+    """Give one application's workflow to another, with its schedule and its waiting events.
+
+    Raises:
+        NotFound: `definition.not_found` unless an application has saved the workflow; `release.not_found`
+            unless the current release of `application` has it.
+    """
+    await locks.lock(conn, LOOP.name)
+    await definitions.QUOTA.lock(conn, workspace_id)
+    rows = await query.fetch_records(conn, stored.DECLARED.filter_by(workspace_id=workspace_id, name=name))
+    if not (rows and rows[0]["declaration"]):
+        detail = f"No application has saved a workflow {name!r}. See `runlane workflow list`."
+        raise NotFound(detail, code="definition.not_found")
+    release = await stored.find_current(conn, workspace_id, application)
+    if not (release and name in release.workflows):
+        detail = (
+            f"The application {application!r} has not deployed a workflow {name!r}. Start its worker first."
+        )
+        raise NotFound(detail, code="release.not_found")
+    await _mark(conn, rows[0]["id"], release, {**rows[0]["declaration"], "application": application})
+    await _save(conn, release, name, _build_author(release), is_deploy=True)
+    await conn.execute(NOTIFY_WORKERS)
+    entry = _build_entry(AuditAction.RELEASE_HAND_OVER, release)
+    await record_audit(conn, audit, replace(entry, value=f"{name} to {release.name}"))
+    return release
 
 
 async def roll_back(
@@ -232,12 +262,17 @@ async def _check_owner(
     """Raise `workflow.name_taken` unless the saved definition is the application's own."""
     if saved and saved["application"] == new["application"]:
         return
-    # An application gets another name when its project is renamed, or moved while it has no name of its own.
-    may_be_renamed = saved and is_deploy and set(saved["modules"]) <= set(new["modules"])
-    if saved and may_be_renamed and not await conn.fetchval(_HAS_WORKER, workspace_id, saved["application"]):
+    if not saved:
+        detail = f"The definition {name!r} was saved by a person. Delete it, or rename the workflow."
+        raise Conflict(detail, code="workflow.name_taken")
+    may_have_moved = is_deploy and saved.get("is_unnamed") and set(saved["modules"]) <= set(new["modules"])
+    if may_have_moved and not await conn.fetchval(_HAS_WORKER, workspace_id, saved["application"]):
         return
-    owner = f"the application {saved['application']}" if saved else "a person"
-    detail = f"The definition {name!r} was saved by {owner}. Delete it, or rename the workflow."
+    command = join(["runlane", "workflow", "hand-over", name, "--to", new["application"]])
+    detail = (
+        f"The definition {name!r} was saved by the application {saved['application']}. Rename the workflow, "
+        f"or move it with `{command}`."
+    )
     raise Conflict(detail, code="workflow.name_taken")
 
 

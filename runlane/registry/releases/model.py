@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any, Self, TypedDict
+from typing import Any, NotRequired, Self, TypedDict
 from uuid import UUID
 
 from runlane.core.errors import Invalid
@@ -25,12 +25,17 @@ class Declaration(TypedDict):
     spec: dict[str, Any]
     """The fields of a `WorkflowSpec`."""
     digest: str
+    is_unnamed: NotRequired[bool]
+    """Set if the application's name only derives from its directory."""
 
 
-def declare(application: str, modules: Sequence[str], spec: WorkflowSpec) -> Declaration:
+def declare(
+    application: str, modules: Sequence[str], spec: WorkflowSpec, *, is_unnamed: bool = False
+) -> Declaration:
     fields = {name: value for name, value in spec if name != "refusals"}
     digest = hashlib.sha256(encode_canonical([application, fields]).encode()).hexdigest()[:32]
-    return Declaration(application=application, modules=sorted(modules), spec=fields, digest=digest)
+    declaration = Declaration(application=application, modules=sorted(modules), spec=fields, digest=digest)
+    return {**declaration, "is_unnamed": True} if is_unnamed else declaration
 
 
 def describe_behavior(declaration: Declaration) -> str:

@@ -23,6 +23,7 @@ class FakeWorker:
     workflows: Sequence[WorkflowSpec]
     tasks: Mapping[str, TaskTypes] = field(default_factory=dict)
     scope: Sequence[UUID] | None = None
+    is_unnamed: bool = False
 
     @property
     def _program(self) -> Program:
@@ -32,6 +33,7 @@ class FakeWorker:
             workflows=tuple(self.workflows),
             types=self.tasks,
             application=self.application,
+            is_unnamed=self.is_unnamed,
             revision=self.revision,
         )
 

@@ -207,6 +207,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ),
     ("/keys/new", {"name": "reader", "permissions": "runs:read"}, "rl_"),
     ("/keys/{key_id}/rotate", {}, "rl_"),
+    ("/keys/{key_id}/mark-service", {}, "Key marked"),
     ("/keys/{key_id}/revoke", {}, "not in 24 h"),
     ("/account/sessions/{own_session_id}/end", {}, "Session ended"),
     ("/account/password", new_password(), "Password Set"),

@@ -352,10 +352,38 @@ async def test_first_release_adopts_workflows_that_have_no_release(api: ApiHarne
     assert [each["id"] for each in await list_schedules(caller) if each["paused_at"]] == [schedule["id"]]
 
 
-async def test_renamed_application_keeps_its_workflows(api: ApiHarness, caller: Caller) -> None:
-    old = load("old")
+async def test_moved_application_without_a_name_keeps_its_workflows(api: ApiHarness, caller: Caller) -> None:
+    old = replace(load("old"), is_unnamed=True)
 
     assert await apply(api, old.renew, old.stop, replace(load("new"), application="store").renew) == ["new"]
+
+
+@pytest.mark.checks_route_event("POST /v1/releases/hand-over")
+async def test_workflow_of_a_named_application_moves_only_by_a_hand_over(
+    api: ApiHarness, caller: Caller
+) -> None:
+    old, new = load("old", cron="0 6 * * *"), replace(load("new", cron="0 7 * * *"), application="store")
+    hand_over = partial(caller.http.post, "/v1/releases/hand-over")
+    body = {"workflow": "report", "to": "store"}
+    refusals = "SELECT string_agg(error, '') FROM parked_units"
+    assert await apply(api, old.renew, old.stop) == ["old"]
+    (schedule,) = await list_schedules(caller)
+    assert_problem(await hand_over(json=body), 404, "release.not_found")
+
+    assert await apply(api, new.renew) == ["old"]
+    assert "runlane workflow hand-over report --to store" in await api.pool.fetchval(refusals)
+    async with api.caller("theirs") as other:
+        assert_problem(
+            await other.http.post("/v1/releases/hand-over", json=body), 404, "definition.not_found"
+        )
+
+    assert (await hand_over(json=body)).json() == {"release": "store@new"}
+
+    assert await apply(api) == ["new"]
+    assert not await api.pool.fetchval(refusals)
+    assert [each["id"] for each in await list_schedules(caller)] == [schedule["id"]]
+    assert await count_audited(api, "release.hand_over") == 1
+    assert await apply(api, new.stop, load("newer").renew) == ["new"]
 
 
 async def test_definition_of_a_person_or_another_application_stays(api: ApiHarness, caller: Caller) -> None:

@@ -1,0 +1,43 @@
+"""Record the member for whom an API key acts, and which applications have no declared name."""
+
+import structlog
+from alembic import op
+
+from migrations.sql import execute
+
+revision = "key_holders"
+down_revision = "stopping_attempts"
+
+KEYS = """
+ALTER TABLE api_keys ADD COLUMN holder text;
+COMMENT ON COLUMN api_keys.holder IS 'The member who issued it, unless it is marked as a service''s key.';
+UPDATE api_keys k SET holder = m.subject FROM members m
+WHERE (m.workspace_id, m.id) = (k.workspace_id, k.issuers[1]);
+"""
+
+AFFECTED_KEYS = """
+SELECT w.name, k.name, k.id, string_agg(DISTINCT same.holder, ', ')
+FROM api_keys k JOIN workspaces w ON w.id = k.workspace_id AND w.deleted_at IS NULL
+JOIN api_keys same ON (same.workspace_id, same.name) = (k.workspace_id, k.name) AND same.holder IS NOT NULL
+WHERE k.revoked_at IS NULL AND (k.expires_at > now()) IS NOT FALSE AND k.permissions <> '{worker:join}'
+GROUP BY 1, 2, 3 ORDER BY 1, 2, 3
+"""
+
+# Such a name is the directory's, followed by a digest of its path.
+APPLICATIONS = """
+UPDATE workflow_definitions SET declaration = declaration || '{"is_unnamed": true}'
+WHERE declaration ->> 'application' ~ '-[0-9a-f]{8}$'
+"""
+
+
+def upgrade() -> None:
+    execute(KEYS)
+    execute(APPLICATIONS)
+    for workspace, name, key_id, holders in op.get_bind().exec_driver_sql(AFFECTED_KEYS):
+        structlog.get_logger(__name__).warning(
+            "key_counts_as_member",
+            workspace=workspace,
+            name=name,
+            members=holders,
+            remedy=f"If a service uses it, run `runlane admin key mark-service {key_id}`.",
+        )
