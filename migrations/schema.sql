@@ -3514,6 +3514,25 @@ GRANT SELECT(workspace_id) ON TABLE second_factors TO runlane_api;
 GRANT SELECT(member_id) ON TABLE second_factors TO runlane_api;
 GRANT SELECT(recovery_digests) ON TABLE second_factors TO runlane_api;
 
+-- secret_bindings
+
+CREATE TABLE secret_bindings (
+    workspace_id uuid NOT NULL,
+    secret text NOT NULL,
+    destination text NOT NULL
+);
+
+ALTER TABLE ONLY secret_bindings FORCE ROW LEVEL SECURITY;
+COMMENT ON TABLE secret_bindings IS 'A destination to which the secret of that name may be sent.';
+ALTER TABLE ONLY secret_bindings
+    ADD CONSTRAINT secret_bindings_pkey PRIMARY KEY (workspace_id, secret, destination);
+ALTER TABLE ONLY secret_bindings
+    ADD CONSTRAINT secret_bindings_workspace_id_fkey FOREIGN KEY (workspace_id) REFERENCES workspaces(id) ON DELETE CASCADE;
+ALTER TABLE secret_bindings ENABLE ROW LEVEL SECURITY;
+CREATE POLICY tenant ON secret_bindings TO runlane_api USING ((workspace_id = (NULLIF(current_setting('runlane.workspace'::text, true), ''::text))::uuid));
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE secret_bindings TO runlane_system;
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE secret_bindings TO runlane_api;
+
 -- secrets
 
 CREATE TABLE secrets (

@@ -20,7 +20,8 @@ from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import Quota, require_found
-from runlane.db.tables import secrets
+from runlane.db.tables import secret_bindings, secrets
+from runlane.workspaces.secret_bindings import select_destinations
 
 QUOTA: Final = Quota("secret", secrets, 200)
 REENCRYPT_BATCH_SIZE: Final = 500
@@ -42,6 +43,7 @@ class Secret:
     key_id: str = described("The ID of the encryption key.")
     created_at: datetime
     rotated_at: datetime | None = described("The time the value was last replaced.")
+    destinations: list[str] = described("Where it may be sent, such as `host shop.example.com`.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +54,9 @@ class DecryptedSecrets:
     missing: Collection[str]
 
 
-_COLUMNS: Final = query.columns(secrets, Secret)
+_COLUMNS: Final = query.columns(
+    secrets, Secret, destinations=select_destinations(secrets.c.workspace_id, secrets.c.name)
+)
 
 _ENCRYPTED_VALUES: Final = """
 SELECT name, key_id, nonce, ciphertext FROM secrets WHERE workspace_id = $1 AND name = ANY($2::text[])
@@ -82,10 +86,11 @@ async def set_secret(conn: Connection, secret: NewSecret, keyring: Keyring, audi
 
 
 async def delete_secret(conn: Connection, workspace_id: UUID, name: str, audit: AuditContext) -> Secret:
-    """Delete a secret, or raise `secret.not_found`. Queued scan jobs that need the secret will fail."""
+    """Delete a secret and its bindings, or raise `secret.not_found`. Queued jobs that need it will fail."""
     statement = delete(secrets).where(secrets.c.workspace_id == workspace_id, secrets.c.name == name)
     deleted = await query.fetch_optional(conn, statement.returning(*_COLUMNS), Secret)
     row = require_found(deleted, "secret", name, "List secrets with `runlane config secret list`.")
+    await query.execute(conn, delete(secret_bindings).filter_by(workspace_id=workspace_id, secret=name))
     await record_audit(conn, audit, _audit_entry(AuditAction.SECRET_REMOVE, workspace_id, row))
     return row
 

@@ -102,6 +102,7 @@ class AuditAction(StrEnum):
     REPORT_EXPORT = "report.export"
     SECOND_FACTOR_POLICY = "second_factor.policy"
     SECRET = "secret.set"  # noqa: S105  # not a credential
+    SECRET_BIND = "secret.bind"  # noqa: S105
     SECRET_REMOVE = "secret.remove"  # noqa: S105  # not a credential
     SCHEDULE_RUN = "schedule.run"
     SCHEDULE_BACKFILL = "schedule.backfill"
@@ -179,6 +180,8 @@ class AuditContext:
     """Whether the actor has the permission `work_items:write`."""
     may_read_events: bool = False
     """Whether the actor has the permission `events:read`."""
+    may_bind_secrets: bool = False
+    """Whether the actor has the permission `secrets:write`."""
 
     @property
     def clean_reason(self) -> str | None:

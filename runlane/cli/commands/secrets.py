@@ -16,7 +16,7 @@ app = typer.Typer(no_args_is_help=True, help="Manage encrypted secrets, such as 
 PATH: Final = "/v1/secrets"
 COLUMNS = (
     Column("NAME", "name"), Column("CREATED", "created_at"), Column("REPLACED", "rotated_at"),
-    Column("KEY", "key_id"),
+    Column("KEY", "key_id"), Column("DESTINATIONS", "destinations"),
 )  # fmt: skip
 
 Name = Annotated[str, typer.Argument(help="Secret name, referenced as {secret_ref: NAME}.")]
@@ -40,7 +40,7 @@ def put(
 
 @app.command("list")
 def list_secrets(as_json: JsonFlag = False) -> None:
-    """List the names of the workspace's secrets."""
+    """List the workspace's secrets, and where each may be sent."""
     print_all(PATH, COLUMNS, as_json=as_json)
 
 

@@ -147,6 +147,7 @@ from runlane.db.tables.tenancy import (
     passwords,
     permission_groups,
     second_factors,
+    secret_bindings,
     secrets,
     sessions,
     sign_in_links,

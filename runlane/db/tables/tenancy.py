@@ -175,6 +175,14 @@ secrets = table(
     unique("workspace_id", "name"),
 )
 
+secret_bindings = table(
+    "secret_bindings",
+    workspace_id(),
+    required("secret", sa.Text),  # Its name.
+    required("destination", sa.Text),
+    sa.PrimaryKeyConstraint("workspace_id", "secret", "destination"),
+)
+
 # The stored response to a request with an Idempotency-Key header.
 idempotency_keys = table(
     "idempotency_keys",

@@ -34,6 +34,7 @@ from runlane.work.enqueue import enqueue
 from runlane.work.model import new_item
 from runlane.work.queries import error_message
 from runlane.work.states import WorkStatus
+from runlane.workspaces.secret_bindings import SecretUse, require_bound
 
 QUOTA: Final = Quota("source", sources, 100)
 ORDERS: Final[Orders] = {"created_at": (sources.c.id,), "name": (sources.c.name, sources.c.id)}
@@ -128,6 +129,8 @@ async def save_source(
     values = {
         name: getattr(source, name) for name in ("url", "secret", "create_targets", "interval_hours")
     } | await _validate(conn, workspace_id, source, policy, has_file)
+    if source.secret:
+        await require_bound(conn, workspace_id, [SecretUse(source.secret, f"source {source.name}")], audit)
     if source.url or source.file is not None:
         values["file"] = source.file
     statement = insert(sources).values(

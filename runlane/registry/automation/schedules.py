@@ -34,10 +34,13 @@ from runlane.inventory.event_filters import select_ids
 from runlane.inventory.targets.selection import explain_empty_selection
 from runlane.registry.automation.editors import record_edit
 from runlane.registry.definitions.permission import check_opt_in, check_permission
+from runlane.registry.definitions.secret_uses import list_uses
 from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle import wakeups
+from runlane.registry.policies.logins import add_login_sites
 from runlane.scanning.tools.exclusions import infer_exclusion
 from runlane.workspaces.api_keys import Permission
+from runlane.workspaces.secret_bindings import require_bound
 
 QUOTA: Final = Quota("schedule", schedules, 200)
 LISTED_FIRINGS: Final = 5
@@ -338,6 +341,8 @@ async def _validate(
     if errors:
         detail = "The schedule is not valid. Correct the listed fields."
         raise Invalid(detail, code="schedule.invalid", fields=errors)
+    with_sites = await add_login_sites(conn, request.workspace_id, resolved.definition, scope)
+    await require_bound(conn, request.workspace_id, list_uses(with_sites), audit)
     return {"name": request.name, "run": run, "spec": dict(request.spec), "is_intrusive": is_intrusive}
 
 

@@ -133,7 +133,8 @@ async def hand_over(
             f"The application {application!r} has not deployed a workflow {name!r}. Start its worker first."
         )
         raise NotFound(detail, code="release.not_found")
-    await _mark(conn, rows[0]["id"], release, {**rows[0]["declaration"], "application": application})
+    saved: Declaration = rows[0]["declaration"]
+    await _mark(conn, rows[0]["id"], release, {**saved, "application": application})
     await _save(conn, release, name, _build_author(release), is_deploy=True)
     await conn.execute(NOTIFY_WORKERS)
     entry = _build_entry(AuditAction.RELEASE_HAND_OVER, release)
@@ -199,6 +200,7 @@ def _build_author(release: Release, role: str = "") -> AuditContext:
         may_intrude=True,
         may_enqueue=True,
         may_read_events=True,
+        may_bind_secrets=True,
     )
 
 

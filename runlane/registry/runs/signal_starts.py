@@ -95,7 +95,9 @@ async def send_or_start(
         if not is_same:
             raise Conflict(describe_other_value(signal.step_id, signal.key), code="step.received")
         return Delivery(run_id, is_new=False)
-    restart = None if run.definition.reuse else keep_floats(_REQUEST.dump_json(request).decode())
+    restart = None
+    if not run.definition.reuse:  # Nobody is there to bind a secret when it is used.
+        restart = keep_floats(_REQUEST.dump_json(request, exclude={"requester"}).decode())
     while True:  # The key's run can end, and another can start, until this transaction has locked it.
         holder_id = await _find_holder(conn, run, key)
         try:

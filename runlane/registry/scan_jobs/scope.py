@@ -16,6 +16,7 @@ from uuid import UUID
 from sqlalchemy import select
 
 from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.db import query
@@ -83,6 +84,7 @@ class ScanRequest:
     changed: bool = False
     max_age_days: int = DEFAULT_MAX_AGE_DAYS
     may_intrude: bool = False
+    requester: AuditContext | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +109,8 @@ class ScanOptions:
     """The asset or finding that the run checks again."""
     may_intrude: bool = False
     """Whether someone with the permission `runs:intrusive` asked for the run."""
+    requester: AuditContext | None = None
+    """Who has just asked for the run. With the permission, they bind its secrets to its destinations."""
     may_be_empty: bool = True
     """Whether to start without a target, provided that no step needs one."""
 
@@ -147,6 +151,7 @@ async def resolve_scan(
         is_exact=request.exact,
         max_age_days=request.max_age_days if request.changed else None,
         may_intrude=request.may_intrude,
+        requester=request.requester,
     )
     return ResolvedScan(options, with_sites, name)
 

@@ -257,7 +257,7 @@ async def start_once(conn: Connection, run: StartRun, audit: AuditContext) -> tu
     latest = run.scan.rescan_of and await find_latest_run(conn, run.workspace_id, run.scan.rescan_of)
     if latest and latest.closed_at is None:
         return latest.run_id, latest.status
-    scan = replace(run.scan, may_intrude=audit.may_intrude)
+    scan = replace(run.scan, may_intrude=audit.may_intrude, requester=audit)
     run = replace(run, name=run.name[:_MAX_NAME_LENGTH], created_by=audit.name, scan=scan)
     started = await start_run(conn, run)
     return started.run_id, RunStatus.ACCEPTED

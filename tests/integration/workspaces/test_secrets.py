@@ -31,6 +31,7 @@ pytestmark = pytest.mark.integration
 
 VALUE = "Bearer q7Zw-4tXc9LmP2"
 HEADERS = {"Authorization": {"secret_ref": "site"}}
+ADMIN = AuditContext(may_bind_secrets=True)
 WITH_SECRET = {"run": "noop", "config": {"data": HEADERS}}
 
 
@@ -142,7 +143,9 @@ async def dispatch_job(pool: Pool, workspace_id: UUID) -> UUID:
     async with pool.acquire() as conn, conn.transaction():
         target_id = await insert_target(conn, workspace_id, "domain", "a.test")
         run_id = (
-            await start_run(conn, StartRun(workspace_id, definition, ScanOptions([target_id]), "t"))
+            await start_run(
+                conn, StartRun(workspace_id, definition, ScanOptions([target_id], requester=ADMIN), "t")
+            )
         ).run_id
         dispatch_id: UUID = await conn.fetchval(
             """INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id,
@@ -289,7 +292,9 @@ async def test_scan_uses_the_secret_without_storing_it_anywhere(
         async with running.scan_worker(), running.pool.acquire() as conn:
             async with conn.transaction():
                 target_id = await insert_target(conn, running.workspace_id, "ip", "127.0.0.1")
-                start = StartRun(running.workspace_id, definition, ScanOptions([target_id]), "t")
+                start = StartRun(
+                    running.workspace_id, definition, ScanOptions([target_id], requester=ADMIN), "t"
+                )
                 run_id = (await start_run(conn, start)).run_id
                 await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
             assert await running.wait_for_run(run_id) == "completed"

@@ -57,7 +57,7 @@ KEPT_BECAUSE = {
         workspaces members permission_groups passwords second_factors api_keys secrets internal_networks
         targets projects project_rules sources tools connectors workflow_definitions definition_versions
         schedules rates exclusions blackout_windows notification_rules integrations integration_secrets feeds
-        knowledge_settings knowledge_publications worker_credentials""",
+        knowledge_settings knowledge_publications worker_credentials secret_bindings""",
     "They have one row for each worker, lane or installation.": """
         workers worker_polls lane_checkpoints lane_reports bus_state notification_state channel_secret""",
     "They hold the inventory, which grows with discoveries and not with scans.": """

@@ -130,6 +130,8 @@ async def test_remerge_ignores_the_open_run_limit_and_missing_secrets(
            VALUES ($1, 'provider', 'k', '\\x00', '\\x00')""",
         run_harness.workspace_id,
     )
+    bind = "INSERT INTO secret_bindings VALUES ($1, 'provider', 'provider shodan')"
+    await run_harness.pool.execute(bind, run_harness.workspace_id)
     config = {"providers": {"shodan": {"secret_ref": "provider"}}}
     document = {"name": "t", "jobs": {"a": {"run": "subfinder", "config": config}}}
     async with run_harness.broken_merge(), run_harness.host(unmergeable_result, toolset="subfinder"):
