@@ -19,7 +19,7 @@ AFFECTED_KEYS = """
 SELECT w.name, k.name, k.id, string_agg(DISTINCT same.holder, ', ')
 FROM api_keys k JOIN workspaces w ON w.id = k.workspace_id AND w.deleted_at IS NULL
 JOIN api_keys same ON (same.workspace_id, same.name) = (k.workspace_id, k.name) AND same.holder IS NOT NULL
-WHERE k.revoked_at IS NULL AND (k.expires_at > now()) IS NOT FALSE AND k.permissions <> '{worker:join}'
+WHERE k.revoked_at IS NULL AND (k.expires_at > clock_timestamp()) IS NOT FALSE AND k.permissions <> '{worker:join}'
 GROUP BY 1, 2, 3 ORDER BY 1, 2, 3
 """
 
