@@ -16,11 +16,12 @@ WHERE (m.workspace_id, m.id) = (k.workspace_id, k.issuers[1]);
 """
 
 AFFECTED_KEYS = """
-SELECT w.name, k.name, k.id, string_agg(DISTINCT same.holder, ', ')
+SELECT w.name, k.name, string_agg(DISTINCT same.holder, ', ')
 FROM api_keys k JOIN workspaces w ON w.id = k.workspace_id AND w.deleted_at IS NULL
 JOIN api_keys same ON (same.workspace_id, same.name) = (k.workspace_id, k.name) AND same.holder IS NOT NULL
-WHERE k.revoked_at IS NULL AND (k.expires_at > clock_timestamp()) IS NOT FALSE AND k.permissions <> '{worker:join}'
-GROUP BY 1, 2, 3 ORDER BY 1, 2, 3
+WHERE k.revoked_at IS NULL AND (k.expires_at > clock_timestamp()) IS NOT FALSE
+  AND k.permissions <> '{worker:join}'
+GROUP BY 1, 2 ORDER BY 1, 2
 """
 
 # Such a name is the directory's, followed by a digest of its path.
@@ -33,11 +34,11 @@ WHERE declaration ->> 'application' ~ '-[0-9a-f]{8}$'
 def upgrade() -> None:
     execute(KEYS)
     execute(APPLICATIONS)
-    for workspace, name, key_id, holders in op.get_bind().exec_driver_sql(AFFECTED_KEYS):
+    for workspace, name, holders in op.get_bind().exec_driver_sql(AFFECTED_KEYS):
         structlog.get_logger(__name__).warning(
             "key_counts_as_member",
             workspace=workspace,
             name=name,
             members=holders,
-            remedy=f"If a service uses it, run `runlane admin key mark-service {key_id}`.",
+            remedy="If a service uses it, run `runlane admin workspace update WORKSPACE --service-key NAME`.",
         )

@@ -74,7 +74,6 @@ config connector create manifest.yaml
 workflow save discovery.yaml
 workflow edit nightly
 workflow releases
-workflow hand-over order --to store
 workflow rollback shop --reason 'Wrong tax'
 config secret set site-password --file password.txt
 doctor --invariants

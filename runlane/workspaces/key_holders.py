@@ -39,30 +39,22 @@ async def find_aliases(conn: Connection, workspace_id: UUID, name: str, others: 
     return [each for each in others if people[each] & people[name]]
 
 
-async def mark_as_service(
-    conn: Connection, workspace_id: UUID | None, key_id: UUID, audit: AuditContext
-) -> None:
-    """Let a key, and the earlier keys of its name, count as no member.
-
-    `workspace_id` is None for the operator, who may mark the key of any workspace.
+async def mark_as_service(conn: Connection, workspace_id: UUID, name: str, audit: AuditContext) -> None:
+    """Let the keys with a name count as no member.
 
     Raises:
         NotFound: `key.not_found`.
-        Forbidden: `key.own` if it counts as the caller.
+        Forbidden: `key.own` if they count as the caller.
     """
-    is_in_scope = (
-        api_keys.c.workspace_id == workspace_id if workspace_id else api_keys.c.workspace_id.is_not(None)
-    )
-    found = select(api_keys.c.workspace_id, api_keys.c.name).filter_by(id=key_id).where(is_in_scope)
-    owner, name = require_found(await conn.fetchrow(*query.to_sql(found)), "key", key_id)
-    if audit.name and await find_aliases(conn, owner, audit.name, [name]):
+    if audit.name and await find_aliases(conn, workspace_id, audit.name, [name]):
         detail = (
-            f"The key '{name}' counts as you. Ask another administrator to mark it, or run "
-            f"`runlane admin key mark-service {key_id}` on the server."
+            f"The key '{name}' counts as you. Ask another administrator to mark it, or use "
+            "`runlane admin workspace update` with `--service-key` on the server."
         )
         raise Forbidden(detail, code="key.own")
-    own = update(api_keys).filter_by(workspace_id=owner, name=name)
-    await query.execute(conn, own.values(holder=None))
-    subject = names.api_key_subject(key_id)
-    entry = AuditEntry(AuditAction.KEY_MARK_SERVICE, owner, subject, None, value=name)
+    named = update(api_keys).filter_by(workspace_id=workspace_id, name=name)
+    key_ids = await query.fetch_values(conn, named.values(holder=None).returning(api_keys.c.id))
+    newest = require_found(max(key_ids, default=None), "key", name, "See `runlane admin key list`.")
+    subject = names.api_key_subject(newest)
+    entry = AuditEntry(AuditAction.KEY_MARK_SERVICE, workspace_id, subject, None, value=name)
     await record_audit(conn, audit, entry)

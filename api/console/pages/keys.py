@@ -118,7 +118,7 @@ async def mark_as_service(context: Context, key_id: UUID) -> Form:
     async def submit(body: ReasonRequest) -> None:
         access.principal.require_grantable(key.permissions)
         audit = access.audit_context(body.reason)
-        await key_holders.mark_as_service(access.conn, access.workspace_id, key_id, audit)
+        await key_holders.mark_as_service(access.conn, access.workspace_id, key.name, audit)
 
     text = (
         f"Mark “{key.name}” as a service's key? Whoever issued it can then approve the runs that it starts, "

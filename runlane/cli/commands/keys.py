@@ -207,13 +207,21 @@ def update_workspace(
             "--require-2fa/--no-require-2fa", help="Require two-factor authentication for every member."
         ),
     ] = None,
+    service_keys: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--service-key",
+            metavar="NAME",
+            help="Mark this API key as a service's, so that its issuer may approve its runs. Repeatable.",
+        ),
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Update a workspace and show its allowed networks and limits."""
     from runlane.bridge.bus.audit import AuditContext
     from runlane.cli.scan_request import read_authority_files
     from runlane.scanning.tools.authorities import read_authorities
-    from runlane.workspaces import second_factors
+    from runlane.workspaces import key_holders, second_factors
     from runlane.workspaces import service as workspace_service
 
     pem = read_authority_files(authorities or ())
@@ -228,6 +236,8 @@ def update_workspace(
             await workspace_service.set_authorities(conn, workspace_id, pem)
         if require_second_factor is not None:
             await second_factors.set_required(conn, workspace_id, require_second_factor, None, AuditContext())
+        for key_name in service_keys or ():
+            await key_holders.mark_as_service(conn, workspace_id, key_name, AuditContext())
         return await workspace_service.list_workspaces(conn, workspace_id)
 
     (row,) = asyncio.run(in_transaction(load_settings(), change))
@@ -409,21 +419,6 @@ def rotate(
         f"The old key expires in {overlap:g} h.",
         as_json=as_json,
     )
-
-
-@key_app.command("mark-service")
-def mark_as_service(key: Key, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Mark an API key as a service's, so that the member who issued it may approve its runs."""
-    from runlane.bridge.bus.audit import AuditContext
-    from runlane.workspaces import key_holders
-
-    key_id = _resolve_key(key)
-
-    async def operation(conn: Connection) -> None:
-        await key_holders.mark_as_service(conn, None, key_id, AuditContext(reason=reason))
-
-    asyncio.run(in_transaction(load_settings(), operation))
-    print_result({"id": str(key_id)}, f"Key {key} now counts as no member.", as_json=as_json)
 
 
 @key_app.command("revoke")

@@ -350,20 +350,6 @@ def roll_back(
         _print_check(get_field(result, "check", dict[str, Any]), "It")
 
 
-@app.command("hand-over")
-def hand_over(
-    workflow: Annotated[str, typer.Argument(help="The workflow's name.")],
-    to: Annotated[str, typer.Option("--to", metavar="APPLICATION", help="The application that gets it.")],
-    reason: Reason = None,
-    as_json: JsonFlag = False,
-) -> None:
-    """Give one application's workflow to another, for example after you have renamed the project."""
-    body = {"workflow": workflow, "to": to, "reason": reason}
-    with open_client() as client:
-        result = client.request("POST", "/v1/releases/hand-over", json=body)
-    print_result(result, f"New runs of {workflow} use {result['release']}.", as_json=as_json)
-
-
 def _load_all() -> list[Json]:
     with open_client() as client:
         return get_field(client.get("/v1/workflows"), "items", list[Json])

@@ -270,10 +270,10 @@ async def _check_owner(
     may_have_moved = is_deploy and saved.get("is_unnamed") and set(saved["modules"]) <= set(new["modules"])
     if may_have_moved and not await conn.fetchval(_HAS_WORKER, workspace_id, saved["application"]):
         return
-    command = join(["runlane", "workflow", "hand-over", name, "--to", new["application"]])
+    fields = join(["-f", f"workflow={name}", "-f", f"to={new['application']}"])
     detail = (
         f"The definition {name!r} was saved by the application {saved['application']}. Rename the workflow, "
-        f"or move it with `{command}`."
+        f"or move it with `runlane api POST releases/hand-over {fields}`."
     )
     raise Conflict(detail, code="workflow.name_taken")
 

@@ -371,7 +371,7 @@ async def test_workflow_of_a_named_application_moves_only_by_a_hand_over(
     assert_problem(await hand_over(json=body), 404, "release.not_found")
 
     assert await apply(api, new.renew) == ["old"]
-    assert "runlane workflow hand-over report --to store" in await api.pool.fetchval(refusals)
+    assert "api POST releases/hand-over -f workflow=report -f to=store" in await api.pool.fetchval(refusals)
     async with api.caller("theirs") as other:
         assert_problem(
             await other.http.post("/v1/releases/hand-over", json=body), 404, "definition.not_found"

@@ -106,7 +106,7 @@ async def test_only_someone_else_marks_a_key_as_a_services_which_frees_its_runs(
         assert "Key marked" in text_of(await ben.browser.submit(path))
     else:
         async with runs.api.pool.acquire() as conn, conn.transaction():
-            await key_holders.mark_as_service(conn, None, key_id, AuditContext())
+            await key_holders.mark_as_service(conn, runs.caller.workspace_id, "shop", AuditContext())
 
     assert not await ana.approve(run_id)
     audited = "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'key.mark_service'"
