@@ -5,6 +5,7 @@ results, runs sweeps and sends events to integrations.
 """
 
 import asyncio
+import os
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -47,7 +48,7 @@ from runlane.processes.database import (
 )
 from runlane.processes.workflow_replacement import replace_workflows
 from runlane.registry.lifecycle.metrics import initialize_job_metrics, initialize_run_metrics
-from runlane.settings import Settings
+from runlane.settings import OPEN_TEMPORAL_VARIABLE, Settings
 from runlane.telemetry import health
 from workflows.registration import WORKFLOWS
 from workflows.schedule_reconciliation import reconcile_schedules
@@ -106,7 +107,7 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
     """
     client, pool = await unless_stopped(_connect(settings, "runlane-core"), stop)
     activities = RunActivities(
-        pool, heartbeat_s=BATCH_HEARTBEAT_TIMEOUT_S, may_cancel=settings.temporal_may_cancel
+        pool, heartbeat_s=BATCH_HEARTBEAT_TIMEOUT_S, may_cancel=not os.environ.get(OPEN_TEMPORAL_VARIABLE)
     )
     worker = Worker(
         client,

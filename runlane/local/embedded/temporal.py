@@ -40,7 +40,7 @@ class TemporalServer(EmbeddedServer):
         return {
             "RUNLANE_TEMPORAL_ADDRESS": self.address,
             "RUNLANE_TEMPORAL_UI_URL": ui,
-            "RUNLANE_TEMPORAL_MAY_CANCEL": "false",
+            "RUNLANE_TEMPORAL_IS_OPEN": "1",
         }
 
     def spec(self) -> ProcessSpec:
