@@ -3,8 +3,10 @@
 import asyncio
 import re
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from typing import Any
 
+from runlane.registry.policies.blackouts import PAUSE_WINDOW
 from tests.e2e.versions import Version
 
 _DETAILS = {
@@ -32,6 +34,7 @@ _CHANGES = {
     "0.3.0": (r"(payload \w+|result|element_value): .*__runlane_type__.* became .*'snapshot'",),
 }
 """Patterns of the differences that the changelog lists, by the last release that answered otherwise."""
+_TIME = re.compile(r"(\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d)")
 _MOVING = r"/firings items \d+ recorded_at: "
 """A buffered firing is recorded again whenever it is looked at."""
 
@@ -57,8 +60,20 @@ async def read_responses(version: Version) -> dict[str, Any]:
 def find_changes(before: dict[str, Any], after: dict[str, Any], release: str) -> list[str]:
     """Describe each value that is missing or different after the upgrade of a release. Fields may be new."""
     allowed = [each for last, patterns in _CHANGES.items() if release <= last for each in patterns]
-    changes = (f"{path}: {old!r} became {new!r}" for path, old, new in _compare("", before, after))
+    differences = (each for each in _compare("", before, after) if not _is_postponed_again(*each))
+    changes = (f"{path}: {old!r} became {new!r}" for path, old, new in differences)
     return [each for each in changes if not any(re.search(pattern, each) for pattern in (*allowed, _MOVING))]
+
+
+def _is_postponed_again(path: str, old: Any, new: Any) -> bool:
+    """A paused job is put off for some hours at a time, and these may have passed since a dump was made."""
+    if not path.endswith((" due_at", " waits_until", " status_text")):
+        return False
+    old_parts, new_parts = (_TIME.split(str(each)) for each in (old, new))
+    if len(old_parts) != 3 or old_parts[::2] != new_parts[::2]:
+        return False
+    was, now_is = (datetime.fromisoformat(f"{parts[1]}Z") for parts in (old_parts, new_parts))
+    return was <= datetime.now(UTC) < now_is and not (now_is - was) % PAUSE_WINDOW
 
 
 def _compare(path: str, old: Any, new: Any) -> Iterator[tuple[str, Any, Any]]:
