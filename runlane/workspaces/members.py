@@ -496,7 +496,8 @@ async def _change_permissions(
         detail = (
             "After this change, no administrator could sign in, because it also ends the passwords and "
             "sessions that stem from the changed member. Another administrator must first use single "
-            "sign-on, or set a password through a link from `runlane sign-in NAME` on the server."
+            "sign-on, or set a password on their Account page or through a link from "
+            "`runlane sign-in NAME` on the server."
         )
         raise Conflict(detail, code="member.last_administrator")
 

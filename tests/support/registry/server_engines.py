@@ -11,6 +11,7 @@ from runlane.db import commands
 from runlane.db.connection import Connection
 from runlane.registry.automation.timeouts import fail_run
 from runlane.registry.lifecycle.states import RunStatus, StepStatus
+from runlane.registry.runs import concurrency
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.lookups import lock_run
 from runlane.registry.runs.run_states import load_state
@@ -137,6 +138,15 @@ class TemporalEngine:
         async with self._runs.api.pool.acquire() as conn:
             async with conn.transaction():
                 self._claimed |= {item.ref.id: item.ref for item in await claim_items(conn, CLAIM)}
+            if await conn.fetchval(
+                "SELECT is_queued AND closed_at IS NULL FROM job_histories WHERE id = $1", self._run_id
+            ):
+                async with conn.transaction():  # It waits for a worker to report that an attempt has stopped.
+                    await conn.execute(
+                        "UPDATE work_items SET stopping_until = NULL WHERE stopping_until IS NOT NULL"
+                    )
+                    await concurrency.nudge_due_runs(conn)
+                return False
             async with conn.transaction(isolation="repeatable_read"):
                 run = await load_state(conn, UUID(self._run_id))
                 if not run.has_open_steps:

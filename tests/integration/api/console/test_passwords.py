@@ -156,8 +156,10 @@ async def test_issuer_of_a_link_cannot_keep_or_gain_access_with_a_password(
     assert BO in await sign_in(api, name=BO)
 
     eve_id = await api.pool.fetchval("SELECT id FROM members WHERE subject = 'eve'")
+    assert "Password Set" in text_of(await console.submit("/account/password", new_password()))
     form = await console.open(f"/members/{eve_id}/remove")
-    await console.submit(form)
+    removed = await console.submit(form, {"secret_password": PASSWORD})
+    assert removed.is_success, text_of(removed)
 
     assert f"need a new link: {BO}" in text_of(form)
     assert "incorrect" in await sign_in(api, name=BO)

@@ -35,11 +35,13 @@ from tests.support.console.client import (
     MEMBER,
     ConsoleClient,
     any_path,
+    create_link,
     form_values,
     links_of,
     select,
     signed_in,
     text_of,
+    use_link,
 )
 from tests.support.console.seed import fill_path, seed_workspace
 from tests.support.registry.estate import ENV, Estate
@@ -297,6 +299,8 @@ async def test_limited_administrator_loses_their_keys(api: ApiHarness, caller: C
         assert_problem(await _limit(caller, member_id, []), 409, "member.last_administrator")
         async with api.pool.acquire() as conn, conn.transaction():
             await members.save_member(conn, caller.workspace_id, MEMBER, "admins")
+        assert_problem(await _limit(caller, member_id, []), 409, "member.last_administrator")
+        await use_link(api, await create_link(api, caller.workspace_id, "admins"))
 
         assert (await _limit(caller, member_id, [])).is_success
 

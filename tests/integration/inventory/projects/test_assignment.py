@@ -327,7 +327,7 @@ async def test_oldest_owner_and_fewest_days_apply_until_the_owner_leaves(
     shared, own = await company.detect("pay.shop"), await company.detect("shop")
     before = await company.get_plan(shared)
 
-    async with signed_in(api, company.caller.workspace_id) as console:
+    async with signed_in(api, company.caller.workspace_id, subject=BO) as console:
         await console.submit(f"/members/{company.member_ids[ANA]}/remove")
     await company.settle()
 

@@ -7,6 +7,7 @@ import sys
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
@@ -164,7 +165,8 @@ async def test_restarts_back_off_exponentially(
         pauses.append(seconds)
         await sleep(min(seconds, 0.01))
 
-    monkeypatch.setattr(asyncio, "sleep", record_sleep)
+    own = SimpleNamespace(**vars(asyncio) | {"sleep": record_sleep})  # The test servers are supervised too.
+    monkeypatch.setattr("runlane.local.embedded.process_monitor.asyncio", own)
     spec = ProcessSpec("crasher", CRASHER)
     monitor = ProcessMonitor("crasher", lambda: spec, state, tmp_path / "crasher.log")
 
