@@ -1,6 +1,7 @@
 """Record the member for whom an API key acts, and which applications have no declared name."""
 
-import structlog
+import logging
+
 from alembic import op
 
 from migrations.sql import execute
@@ -35,10 +36,10 @@ def upgrade() -> None:
     execute(KEYS)
     execute(APPLICATIONS)
     for workspace, name, holders in op.get_bind().exec_driver_sql(AFFECTED_KEYS):
-        structlog.get_logger(__name__).warning(
-            "key_counts_as_member",
-            workspace=workspace,
-            name=name,
-            members=holders,
-            remedy="If a service uses it, run `runlane admin workspace update WORKSPACE --service-key NAME`.",
+        logging.getLogger(__name__).warning(
+            "In the workspace %s, the API key '%s' now counts as %s for prevent_self_approval. If a service "
+            "uses it, run `runlane admin workspace update WORKSPACE --service-key NAME`.",
+            workspace,
+            name,
+            holders,
         )

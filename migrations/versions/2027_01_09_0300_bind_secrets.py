@@ -1,12 +1,12 @@
 """Bind each secret to the destinations to which definitions, schedules, sources and runs send it."""
 
+import logging
+import unicodedata
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_address
 from typing import Any
 from urllib.parse import urlsplit
 
-import idna
-import structlog
 from alembic import op
 from sqlalchemy import Connection, text
 
@@ -61,8 +61,8 @@ def upgrade() -> None:
     execute(TABLE)
     bind_existing_uses(op.get_bind())
     for workspace, secret, destinations in op.get_bind().execute(text(BOUND)):
-        log = structlog.get_logger(__name__)
-        log.warning("secret_bound", workspace=workspace, name=secret, destinations=destinations)
+        message = "In the workspace %s, '%s' is now bound to: %s."
+        logging.getLogger(__name__).warning(message, workspace, secret, destinations)
 
 
 def bind_existing_uses(conn: Connection) -> None:
@@ -119,7 +119,9 @@ def _list_hosts(sites: Iterable[str]) -> Iterator[str]:
             address = ip_address(host)
             host = str(getattr(address, "ipv4_mapped", None) or address)
         except ValueError:
-            host = (host if host.isascii() else idna.encode(host, uts46=True).decode()).lower().rstrip(".")
+            # Python's codec `idna` would turn a name with ß into another domain.
+            labels = unicodedata.normalize("NFKC", host).lower().rstrip(".").split(".")
+            host = ".".join(x if x.isascii() else f"xn--{x.encode('punycode').decode()}" for x in labels)
         yield f"host {host}"
         if site.lower().startswith("http://"):
             yield f"unencrypted {host}"

@@ -76,6 +76,10 @@ USES = {
         lambda who: start(who, "shop.test", LOGIN | {"login_sites": ["MINE.test"]}),
         "host mine.test",
     ),
+    "name in Unicode": (
+        lambda who: start(who, "shop.test", LOGIN | {"login_sites": ["Straße.test"]}),
+        "host xn--strae-oqa.test",
+    ),
     "start URL": (
         lambda who: start(who, "shop.test", LOGIN | {"start_urls": ["https://mine.test/"]}),
         "host mine.test",
