@@ -200,6 +200,7 @@ async def test_rotation_hands_a_key_and_its_workers_to_another_administrator(
 async def test_rotating_the_operators_key_does_not_outlast_removal(
     api: ApiHarness, caller: Caller, eve: ConsoleClient
 ) -> None:
+    await use_link(api, await create_link(api, caller.workspace_id, "admins", RAY))
     taken = secret_in(await eve.submit(f"/keys/{await id_of(api, caller.key)}/rotate"))
     await caller.http.delete(f"/v1{await path_of(api, EVE)}")
     assert await accepted(api, taken) == [False]
