@@ -22,6 +22,7 @@ from runlane.alerts.notifications.service import create_notifications
 from runlane.bridge.bus import checkpoints, outbox
 from runlane.bridge.events import EVENT_CATALOG, BusEvent, Lane, envelope
 from runlane.bridge.events.payloads.administration import HealthFailed
+from runlane.core import keepalives
 from runlane.core.tasks import run_supervised
 from runlane.db import query
 from runlane.db.connection import Connection, Pool
@@ -63,7 +64,8 @@ class HealthMonitor:
     async def refresh(self) -> None:
         """Evaluate the checks once. Tell operators of newly confirmed failures, and workspaces of theirs."""
         seen = {problem.key for each in self.results for problem in each.problems}
-        self.results = confirm(self.results, await check_health(self.settings, self.temporal))
+        supervised = ["services"] if keepalives.is_supervised() else []
+        self.results = confirm(self.results, await check_health(self.settings, self.temporal, supervised))
         self.problems = [problem for each in self.results for problem in each.problems if problem.key in seen]
         self.checked_at = datetime.now(UTC)
         levels = {each.name: each.level for each in self.results}

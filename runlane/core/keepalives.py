@@ -14,6 +14,11 @@ PORT_VARIABLE: Final = "_RUNLANE_KEEPALIVE_PORT"
 INTERVAL_S: Final = 5.0
 
 
+def is_supervised() -> bool:
+    """Return whether `runlane up` has started this process."""
+    return PORT_VARIABLE in os.environ
+
+
 def send_keepalives() -> None:
     """Send this process's PID now, and regularly for as long as the event loop runs, if it is supervised."""
     if port := os.environ.get(PORT_VARIABLE):

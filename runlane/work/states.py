@@ -110,8 +110,7 @@ def count_attempts_sql(item: str) -> str:
 
     The column `attempt` counts every claim instead, because it is a fencing token.
     """
-    return f"""({item}.attempt - {item}.snoozes
-  + ({item}.snoozed_attempt IS NOT DISTINCT FROM {item}.attempt)::int)"""
+    return f"({item}.attempt - {item}.snoozes + {is_snoozed_sql(item)}::int)"
 
 
 def has_no_predecessor_sql(item: str) -> str:

@@ -2,7 +2,8 @@
 
 A process is frozen if the kernel has not run it for a minute, although it was probed. A probe's result does
 not matter, so a server that is busy, recovers or refuses requests is never frozen. A process that sends
-keepalives is also frozen if they stop for five minutes, as in an endless loop or a deadlock.
+keepalives is also frozen if they stop for five minutes, as in an endless loop or a deadlock. Runlane's own
+helpers below such a process, such as those that run tasks, are frozen if a signal stops them for a minute.
 
 Time is counted in checks, because nothing can answer while the machine sleeps or the supervisor is suspended.
 """
@@ -72,6 +73,7 @@ class LivenessWatch(asyncio.DatagramProtocol):
         self._list_processes = list_processes
         self._senders: set[bytes] = set()
         self._silences: dict[int, Silence] = {}
+        self._helpers: dict[int, Silence] = {}
 
     @asynccontextmanager
     async def run(self) -> AsyncIterator[dict[str, str]]:
@@ -100,6 +102,15 @@ class LivenessWatch(asyncio.DatagramProtocol):
                 _kill(process)
             elif silence.needs_probe and process.probe:
                 probes.append(asyncio.wait_for(process.probe(), PROBE_TIMEOUT_S))
+        self._helpers = {
+            pid: self._helpers.get(pid, Silence()).after_check(
+                count_context_switches(pid), has_keepalive=False
+            )
+            for pid in _list_stopped_helpers(self._silences.keys())
+        }
+        for pid, silence in self._helpers.items():
+            if silence.is_frozen:
+                _kill(WatchedProcess("helper", pid, None))
         await asyncio.gather(*probes, return_exceptions=True)
 
     def _observe(self, pid: int) -> Silence:
@@ -128,6 +139,18 @@ def count_context_switches(pid: int) -> int | None:
         return sum(sum(each.num_ctx_switches()) for each in threads) or None
     except psutil.Error, OSError, NotImplementedError:
         return None
+
+
+def _list_stopped_helpers(watched: Collection[int]) -> list[int]:
+    """Return the stopped processes below the watched ones, except for programs that users' tasks run."""
+    found = []
+    for process in psutil.process_iter(["status"]):
+        if process.info["status"] == psutil.STATUS_STOPPED and process.pid not in watched:
+            with suppress(psutil.Error):
+                is_own = any(each.startswith(("runlane.", "runlane_sdk.")) for each in process.cmdline())
+                if is_own and any(parent.pid in watched for parent in process.parents()):
+                    found.append(process.pid)
+    return found
 
 
 def _kill(process: WatchedProcess) -> None:

@@ -180,10 +180,7 @@ def log_file(folder: Path, name: str) -> Path:
 
 
 def _find_current(record: ProcessRecord, log_path: Path) -> ProcessRecord:
-    """Return `record`, or that of an unrecorded successor: the oldest session leader with the same log.
-
-    Successors are found only on Linux.
-    """
+    """Return `record`, or that of an unrecorded successor: the oldest session leader with the same log."""
     if record.is_alive():
         return record
     writers = (ProcessRecord.from_pid(pid) for pid in psutil.pids() if _leads_session_with_log(pid, log_path))
@@ -194,11 +191,17 @@ def _find_current(record: ProcessRecord, log_path: Path) -> ProcessRecord:
 def _leads_session_with_log(pid: int, log_path: Path) -> bool:
     output = Path(f"/proc/{pid}/fd/1")
     try:
-        if os.getsid(pid) != pid or output.readlink().name.removesuffix(" (deleted)") != log_path.name:
+        if os.getsid(pid) != pid:
+            return False
+        if not output.parent.exists():  # Only Linux has it, and shows deleted files there.
+            return any(
+                each.fd == 1 and log_path.samefile(each.path) for each in psutil.Process(pid).open_files()
+            )
+        if output.readlink().name.removesuffix(" (deleted)") != log_path.name:
             return False
         # Deleting the logs is a likely way to free space.
         return str(output.readlink()) == f"{log_path.resolve()} (deleted)" or output.samefile(log_path)
-    except OSError:
+    except OSError, psutil.Error:
         return False
 
 

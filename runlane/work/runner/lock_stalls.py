@@ -5,6 +5,7 @@ because none of its Python code runs meanwhile. But its pulse stops, and Linux s
 one that waits for the lock wakes up every few milliseconds, and the one that has it does not.
 """
 
+import sys
 import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -45,6 +46,12 @@ class LockStallDetector:
         self._board = board
         self._pulse = 0.0
         self._first_look: Mapping[int, ThreadState] = {}  # Since that pulse.
+
+    def is_suspended(self) -> bool:
+        """Return whether a signal or a debugger has stopped the whole process, which is nobody's fault."""
+        pulse = self._board.read(ActivityBoard.PULSE)
+        is_late = sys.platform == "linux" and pulse and time.monotonic() - pulse >= _LATE_S
+        return bool(is_late) and not read_threads(int(self._board.read(ActivityBoard.PID)))
 
     def detect(self) -> LockStall | None:
         """Return the stall that is under way, if any. Call this regularly."""

@@ -105,6 +105,7 @@ class SharedProcess(ChildProcess):
         self._checked = (time.monotonic(), 0.0)  # When, and how long the loop had been busy by then.
         self._counted_hold = (0.0, 0.0)  # When a blocking call began, and its seconds that are counted.
         self._lock_stall: LockStall | None = None  # At the last check.
+        self._suspended = (0.0, 0.0)  # When it was first and last seen stopped by a signal.
         self._is_replaced = False  # The worker has decided to kill it.
 
     def _open_descriptors(self) -> dict[str, int]:
@@ -211,7 +212,7 @@ class SharedProcess(ChildProcess):
         if isinstance(message, SuccessMessage | FailureMessage):
             self._end_attempt(seat, message)
         elif isinstance(message, BlockedMessage):
-            self._count_hold(seat, message.seconds)
+            self._count_hold(seat, min(message.seconds, time.monotonic() - self._suspended[1]))
             self._counted_hold = (0.0, 0.0)
         elif isinstance(message, UnshareableMessage):
             reason = f"used {message.call}, which affects the whole process"
@@ -289,7 +290,8 @@ class SharedProcess(ChildProcess):
         since = self._board.read(ActivityBoard.HELD_SINCE)
         if not since > 0:
             return None, 0.0
-        since = max(since, self._lock_stalls.found_at)  # Until then, it was waiting for the interpreter lock.
+        # Until then, it was waiting for the interpreter lock or could not run at all.
+        since = max(since, self._lock_stalls.found_at, self._suspended[1])
         if since != self._counted_hold[0]:
             self._counted_hold = (since, 0.0)
         return self._seats.get(holder), max(time.monotonic() - since, 1e-9)  # type: ignore[call-overload]
@@ -322,6 +324,14 @@ class SharedProcess(ChildProcess):
         checked_at, was_busy_s = self._checked
         now, busy_s = self._checked = (time.monotonic(), self._board.read(ActivityBoard.BUSY_S))
         self.is_saturated = busy_s - was_busy_s >= _SATURATED_SHARE * (now - checked_at)
+        if self._lock_stalls.is_suspended():
+            since = self._suspended[0] if self._suspended[1] == checked_at else now
+            self._suspended = (since, now)
+            if now - since >= MAX_STALL_S:
+                self._replace(None, "was suspended")
+                for seat in self._seats.values():
+                    seat.excuse = seat.excuse or "its process was suspended"
+                self._mark_lost()
         self._lock_stall = self._lock_stalls.detect()
         culprit, stalled_s, reason = self._find_stall()
         if self._lock_stall and culprit:

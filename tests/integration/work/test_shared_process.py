@@ -229,6 +229,28 @@ async def test_kill_from_outside_isolates_nothing(app: App) -> None:
     assert app.isolated == {}
 
 
+@needs_linux
+async def test_suspension_is_blamed_on_nobody(app: App) -> None:
+    async with app.worker():
+        item = await app.disturb("suspend")
+        await asyncio.sleep(shared_process.MAX_HOLD_S + 1)
+        os.kill(app.pids("disturb")[0], signal.SIGCONT)
+        assert await app.outcomes(item) == ["done"]
+    assert app.isolated == {}
+
+
+@needs_linux
+async def test_process_that_stays_suspended_is_replaced(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shared_process, "MAX_STALL_S", 1.0)
+    async with app.worker(slots=1):
+        items = [await app.start("wait") for _ in range(2)]
+        os.kill(app.pids()[0], signal.SIGSTOP)
+        await app.runner.wait_for_log("wait", 4)
+        app.open()
+        assert [await app.outcomes(item) for item in items] == [["released", "done"]] * 2
+    assert app.isolated == {}
+
+
 async def test_crash_of_a_lone_attempt_counts(app: App) -> None:
     async with app.worker():
         assert await app.outcomes(await app.disturb("segfault"), "failed") == ["retried", "retried", "failed"]

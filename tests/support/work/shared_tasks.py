@@ -268,6 +268,8 @@ async def _disturb(folder: Path, how: str, fails: bool = False) -> int:
             _match_slowly()
         case "block_once":
             time.sleep(1.5)  # noqa: ASYNC251
+        case "suspend":
+            os.kill(os.getpid(), signal.SIGSTOP)
         case "block_in_timer":
             asyncio.get_running_loop().call_later(0.01, time.sleep, 1.5)
             await asyncio.sleep(0.1)

@@ -27,6 +27,7 @@ SHARED_RULES = {
     "db.tables.work.ITEM_VERSION": "must match the index work_items_unseen",
     "inventory.trigger_queue.event_types_sql": "the two forms of a trigger",
     "registry.lifecycle.guards.is_rerun": "whether a job still counts",
+    "work.states.is_snoozed_sql": "whether a claim continues an attempt",
     "work.worker_scopes.serves_sql": "which workspaces a worker serves",
 }
 
@@ -38,7 +39,6 @@ EXCEPTIONS = {
         "registry.automation.event_runs._IS_DUE",
         "registry.inspection.step_details._MATCHES",
         "registry.inspection.step_details._VALUE",
-        "registry.inspection.waits._HAS_FAILED",
         "registry.inspection.waits._IS_IDLE_SCAN",
         "registry.jobs.admission._STEP_COLUMNS",
         "registry.jobs.task_jobs.CAN_ENQUEUE",

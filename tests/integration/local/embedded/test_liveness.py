@@ -34,6 +34,7 @@ async def main():
 asyncio.run(main())
 """
 PARENT = "import os, signal; os.fork() or os.setsid(); signal.pause()"
+BUSY_PARENT = "import os, signal\nos.fork() or signal.pause()\nwhile True: pass"
 
 
 @pytest.fixture
@@ -85,6 +86,25 @@ async def test_frozen_process_is_replaced_together_with_its_frozen_child(stack: 
     successor = await stack.wait_for_restart("program", pid)
     await until(psutil.Process(successor).children)
     psutil.Process(successor).children()[0].kill()
+
+
+@pytest.mark.parametrize(("title", "is_killed"), [("runlane_sdk.runner", True), ("ffmpeg", False)])
+async def test_stopped_helper_of_a_live_process_is_killed_but_not_a_users_program(
+    stack: Stack, title: str, is_killed: bool
+) -> None:
+    pid = await stack.start_process(ProcessSpec("program", (sys.executable, "-c", BUSY_PARENT, title)))
+    await until(psutil.Process(pid).children)
+    (child,) = psutil.Process(pid).children()
+    await freeze(child.pid)
+
+    await check_often(stack, MAX_IDLE_CHECKS + 2)
+
+    if is_killed:
+        await until(lambda: not is_process_alive(child.pid))
+    else:
+        assert is_at_rest(child.pid)
+        child.kill()
+    assert await count_restarts_once_it_runs(stack, pid) == 0
 
 
 async def test_busy_process_and_short_freeze_are_left_alone(stack: Stack) -> None:
