@@ -53,7 +53,7 @@ def refund_payment(result: str) -> None:
 def credit(value: int) -> dict[str, Any]:
     """Book a payment, and return the account with its new balance. Some fail until they are released."""
     given: dict[str, Any] = dict(current_step().input)
-    if value % 5 == 0 and not call_server("/is-released", "", f"payment-{value}"):
+    if value % 5 == 0 and not call_server("/is-released", str(value), f"payment-{value}"):
         raise PermanentError("The payment is on hold.")
     call_server("/charge", str(value), f"payment-{value}")
     return given | {"part": given["part"] + value}

@@ -67,8 +67,8 @@ KILL_AFTER_CHARGE: Final = "work SIGKILL after a charge"
 """The name of the injections that sagas add to the planned ones."""
 
 _SUSPECT_JOBS: Final = f"""
-SELECT job_id FROM job_attempts GROUP BY 1
-HAVING count(*) FILTER (WHERE outcome = 'lost') >= {MAX_LOSSES - 1} AND bool_or(ended_at IS NULL)
+SELECT job_id FROM job_attempts a JOIN jobs j ON j.id = a.job_id AND j.completed_at IS NULL
+WHERE a.outcome = 'lost' GROUP BY 1 HAVING count(*) >= {MAX_LOSSES - 1}
 """
 _SUSPECT_ITEMS: Final = f"""
 SELECT id FROM work_items WHERE ended_at IS NULL AND losses >= {work_states.MAX_LOSSES - 1}

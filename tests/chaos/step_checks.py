@@ -99,7 +99,9 @@ def _check_ending(run: StepRun, scenario: Scenario) -> Iterator[str]:
     failed = [step_id for step_id, status in run.steps.items() if status == "failed"]
     if (run.status, failed) != (scenario.status, [scenario.failed_step] if scenario.failed_step else []):
         yield f"ended as {run.status}, with the steps {run.steps}"
-    for step_id, is_due in {"unlock": True, "alert": bool(failed), "last": run.status == "completed"}.items():
+    is_refused = failed == ["gate"]  # Then `last` has never started, so its failure handler is skipped.
+    due = {"unlock": True, "alert": bool(failed) and not is_refused, "last": run.status == "completed"}
+    for step_id, is_due in due.items():
         status, times = run.steps.get(step_id), sum(commit.step_id == step_id for commit in run.commits)
         if (times, status == "completed") != (int(is_due), is_due):
             yield f"{step_id} must complete {is_due:d} times, but is {status} with {times} commits"
