@@ -59,6 +59,7 @@ class AuthenticationMiddleware:
                 # Only failures are limited by address, so nobody can lock out others behind the same NAT.
                 resources.rate_limits.failures.consume(get_client_address(scope))
                 raise
+            await resources.restores.require_access(scope["method"], scope["path"])
             if isinstance(caller, Worker):
                 resources.rate_limits.workers.consume(caller.worker_id)
             else:

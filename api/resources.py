@@ -12,6 +12,7 @@ from temporalio.client import Client
 from api.health.monitor import HealthMonitor
 from api.migration_check import MigrationCheck
 from api.rate_limits import RateLimits
+from api.restore_watch import RestoreWatch
 from api.shares import SharedCapacity
 from api.streaming.feed_hub import FeedHub
 from api.streaming.tail_hub import TailHub
@@ -63,6 +64,7 @@ class Resources:
     listeners: Pool
     """The same role, for connections that wait for notifications."""
     schema: MigrationCheck
+    restores: RestoreWatch
     storage: Storage
     screenshots: Storage
     health: HealthMonitor
@@ -164,6 +166,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             pool,
             listeners,
             schema,
+            RestoreWatch(settings, pool),
             storage,
             storage.screenshot_bucket(),
             HealthMonitor(settings, temporal, pool),

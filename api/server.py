@@ -58,8 +58,13 @@ async def _admit_workers(resources: Resources) -> None:
     await admit_forever(resources.system_pool, resources.listeners)
 
 
+async def _watch_for_restores(resources: Resources) -> None:
+    await resources.schema.wait()
+    await resources.restores.run()
+
+
 class _Server(uvicorn.Server):
-    """A server that evaluates the health checks and deploys releases. At shutdown it closes open streams."""
+    """A server that checks health and restores, and deploys releases. At shutdown it closes open streams."""
 
     def __init__(self, app: FastAPI, settings: Settings) -> None:
         super().__init__(_configure(app, settings))
@@ -68,7 +73,8 @@ class _Server(uvicorn.Server):
 
     async def main_loop(self) -> None:
         resources: Resources = self._app.state.resources
-        loops = [asyncio.create_task(resources.health.run()), asyncio.create_task(_admit_workers(resources))]
+        duties = (resources.health.run(), _admit_workers(resources), _watch_for_restores(resources))
+        loops = list(map(asyncio.create_task, duties))
         stop = asyncio.Event()
         async with beating(self._database_url, socket.gethostname(), "api", stop):
             await super().main_loop()

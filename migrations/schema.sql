@@ -581,6 +581,28 @@ CREATE POLICY tenant_read ON daily_statistics FOR SELECT TO runlane_api USING ((
 GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE daily_statistics TO runlane_system;
 GRANT SELECT ON TABLE daily_statistics TO runlane_api;
 
+-- database_copy
+
+GRANT SELECT ON TABLE database_copy TO runlane_system;
+
+-- database_progress
+
+CREATE TABLE database_progress (
+    singleton boolean DEFAULT true NOT NULL,
+    copy_id uuid NOT NULL,
+    checked_at timestamp with time zone NOT NULL,
+    marked_at jsonb DEFAULT '{}'::jsonb NOT NULL,
+    restored_at timestamp with time zone,
+    is_access_held boolean DEFAULT false NOT NULL,
+    lost_commits_at timestamp with time zone,
+    CONSTRAINT database_progress_singleton_check CHECK (singleton)
+);
+COMMENT ON TABLE database_progress IS 'The last check for a restore.';
+COMMENT ON COLUMN database_progress.marked_at IS 'By server, the latest time that its mark may show.';
+ALTER TABLE ONLY database_progress
+    ADD CONSTRAINT database_progress_pkey PRIMARY KEY (singleton);
+GRANT SELECT,INSERT,UPDATE ON TABLE database_progress TO runlane_system;
+
 -- dead_letters
 
 CREATE TABLE dead_letters (
@@ -5240,6 +5262,17 @@ BEGIN
     WHERE CASE WHEN entry ^@ '*.' THEN right('.' || host, length(entry) - 1) = substr(entry, 2)
                WHEN entry LIKE '%/%' THEN address <<= entry::inet END);
 END $$;
+CREATE FUNCTION runlane_is_unchecked() RETURNS boolean
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path TO 'pg_catalog', 'pg_temp'
+    AS $$
+BEGIN
+  RETURN EXISTS (
+    SELECT FROM database_progress p, database_copy c
+    WHERE p.copy_id <> c.id OR p.checked_at < pg_postmaster_start_time() - interval '1 minute'
+      AND statement_timestamp() < pg_postmaster_start_time() + interval '5 minutes');
+END $$;
+COMMENT ON FUNCTION runlane_is_unchecked() IS 'Whether it may have been restored since the last check.';
 CREATE FUNCTION runlane_job_entries(workspace uuid, network uuid, spec jsonb) RETURNS jsonb[]
     LANGUAGE plpgsql STABLE PARALLEL SAFE
     SET plan_cache_mode TO 'force_generic_plan'
@@ -5543,6 +5576,10 @@ END $$;
 COMMENT ON FUNCTION runlane_worker_workspaces() IS 'The workspaces of the session''s role, or null for all.';
 CREATE VIEW alembic_version AS
  SELECT runlane_refuse_version() AS version_num;
+CREATE MATERIALIZED VIEW database_copy AS
+ SELECT gen_random_uuid() AS id
+  WITH NO DATA;
+COMMENT ON MATERIALIZED VIEW database_copy IS 'An ID that changes when a dump is loaded. Never refresh it.';
 CREATE SEQUENCE notifications_seq
     START WITH 1
     INCREMENT BY 1
@@ -5746,6 +5783,11 @@ REVOKE ALL ON FUNCTION runlane_ensure_outbox_partitions(days integer) FROM PUBLI
 GRANT ALL ON FUNCTION runlane_ensure_outbox_partitions(days integer) TO runlane_system;
 GRANT ALL ON FUNCTION runlane_expand_events(template jsonb, fields text[], ids uuid[]) TO runlane_api;
 GRANT ALL ON FUNCTION runlane_expand_events(template jsonb, fields text[], ids uuid[]) TO runlane_system;
+REVOKE ALL ON FUNCTION runlane_is_unchecked() FROM PUBLIC;
+GRANT ALL ON FUNCTION runlane_is_unchecked() TO runlane_system;
+GRANT ALL ON FUNCTION runlane_is_unchecked() TO runlane_api;
+GRANT ALL ON FUNCTION runlane_is_unchecked() TO runlane_worker;
+GRANT ALL ON FUNCTION runlane_is_unchecked() TO runlane_member;
 REVOKE ALL ON FUNCTION runlane_probe_disk() FROM PUBLIC;
 GRANT ALL ON FUNCTION runlane_probe_disk() TO runlane_system;
 REVOKE ALL ON FUNCTION runlane_worker_workspaces() FROM PUBLIC;

@@ -26,6 +26,8 @@ from redis.asyncio import Redis
 from temporalio.client import Client
 from xdist.scheduler import LoadFileScheduling
 
+from runlane.clients.storage import Storage
+from runlane.core import names
 from runlane.db.connection import Pool, open_pool
 from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance.built_in_tools import seed_tools
@@ -353,7 +355,9 @@ async def settings(
         "temporal_namespace": await temporal_namespaces.acquire(),
         "state_dir": str(tmp_path / "state"),
     }
-    return Settings.model_validate(values)
+    settings = Settings.model_validate(values)
+    await Storage(settings.storage).discard([names.MARK_OBJECT])  # Each test is an installation of its own.
+    return settings
 
 
 @pytest_asyncio.fixture

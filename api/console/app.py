@@ -73,6 +73,7 @@ def create_console() -> ASGIApp:
 async def _dispatch(route: ConsoleRoute, request: Request) -> Response:
     resources = get_resources(request)
     await resources.schema.require()
+    await resources.restores.require_access(request.method, request.url.path)
     session = await cookies.load_session(request, is_activity=not security.is_background(request))
     if session is None:
         return await ask_to_sign_in(request)

@@ -36,6 +36,7 @@ async def sign_in(request: Request) -> Response:
     security.require_secure_transport(request)
     resources = get_resources(request)
     await resources.schema.require()
+    await resources.restores.require_access(request.method, request.url.path)
     values = {name: texts[0] for name, texts in (await read_values(request)).items()}
     next_path = security.safe_return_path(values.get("next", ""))
     token = values.get("token", "").strip().rpartition("token=")[2]
@@ -113,6 +114,7 @@ async def _read_oidc_request(request: Request) -> dict[str, str]:
         raise NotFound("Single sign-on is not configured. Set RUNLANE_OIDC_ISSUER or use a sign-in link.")
     resources.rate_limits.sign_ins.consume(get_client_address(request.scope))
     await resources.schema.require()
+    await resources.restores.require_access(request.method, request.url.path)
     return {name: texts[0] for name, texts in (await read_values(request)).items()}
 
 

@@ -68,6 +68,7 @@ MAX_GAP_S: Final = 90.0
 MAX_LANE_LAG_S: Final = 900.0
 """A lane without errors may fall this far behind during a large scan."""
 MAX_CLOCK_OFFSET_S: Final = 60.0
+LOST_COMMITS_NOTICE: Final = timedelta(hours=1)
 MAX_LISTED: Final = 3
 MAX_SCHEDULE_READ_S: Final = 15.0
 MAX_SWEEP_GAP: Final = timedelta(minutes=10)
@@ -151,6 +152,17 @@ async def _check_postgres(site: Installation) -> str:
                 async with limit_lock_waits(conn):
                     site.snapshot = await load_snapshot(conn)
     return f"accepts new data, schema of {own_version()}"
+
+
+async def _check_commits(site: Installation) -> str:
+    lost_at = site.snapshot.lost_commits_at
+    if lost_at and site.snapshot.now - lost_at < LOST_COMMITS_NOTICE:
+        raise Unhealthy(
+            f"PostgreSQL lost its last commits before {lost_at:%Y-%m-%d %H:%M:%S} UTC, as in a failover to a "
+            "replica that was behind. Requests from that minute may be lost, and its tasks may run again. "
+            "Use synchronous replication to prevent that."
+        )
+    return "none lost in the last hour"
 
 
 async def _check_clock(site: Installation) -> str:
@@ -372,6 +384,11 @@ def _list_tenant_worker_problems(snapshot: Snapshot) -> list[WorkspaceProblem]:
 
 
 async def _check_work_queue(site: Installation) -> str:
+    if site.snapshot.is_access_held:
+        raise Unhealthy(
+            "The database was restored, so access is held. Review `runlane admin restored --list`, "
+            "and then run `runlane admin restored --confirm-access`."
+        )
     if site.snapshot.has_restore_pause:  # It also holds the alerts that would remind anybody of it.
         raise Unhealthy(
             "The database was restored. Review `runlane admin restored --list`, "
@@ -482,6 +499,7 @@ QUEUE_CHECKS: Final[tuple[HealthCheck[Installation], ...]] = (
     HealthCheck("hosts", _check_hosts, ("postgres",)),
     HealthCheck("database locks", _check_locks, ("postgres",)),
     HealthCheck("database clock", _check_clock, ("postgres",)),
+    HealthCheck("database commits", _check_commits, ("postgres",)),
     HealthCheck(WORKSPACES, _check_workspaces, ("postgres",)),
 )
 HEALTH_CHECKS: Final = (

@@ -27,7 +27,6 @@ from runlane.maintenance.recovery import omit_open_runs
 from runlane.registry.automation.schedules import ScheduleRow, list_all_schedules
 from runlane.registry.lifecycle.blocked_reasons import BlockCode, has_reason_sql, join_reasons_sql
 from runlane.work.queries import UnclaimedKind, find_unclaimed_kinds
-from runlane.work.states import is_held_sql
 from runlane.work.triggers import select_workspaces
 from runlane.work.worker_scopes import serves_sql
 from runlane.workspaces.api_keys import Permission
@@ -56,7 +55,10 @@ SELECT statement_timestamp() AS now,
      AND kind NOT IN ('{CommandKind.TRIGGER}', '{CommandKind.EVENT_RUNS}')) AS command_error,
   (SELECT count(*) >= {MIN_BURST_RUNS} FROM job_histories
    WHERE closed_at IS NULL AND (owner IS NULL OR nudged_at IS NOT NULL)) AS has_burst,
-  EXISTS (SELECT FROM workspaces w WHERE deleted_at IS NULL AND {is_held_sql("w.id")}) AS has_restore_pause
+  EXISTS (SELECT FROM pauses p JOIN workspaces w ON w.id = p.workspace_id AND w.deleted_at IS NULL
+          WHERE p.resumed_at IS NULL AND p.level = 'restore') AS has_restore_pause,
+  EXISTS (SELECT FROM database_progress WHERE is_access_held) AS is_access_held,
+  (SELECT lost_commits_at FROM database_progress) AS lost_commits_at
 """  # Interpolates only constants.
 
 OPERATED_WORKSPACES: Final = (
@@ -125,6 +127,8 @@ class Snapshot:
     has_burst: bool
     """Whether many runs wait for their workflows to start or to act on a nudge."""
     has_restore_pause: bool
+    is_access_held: bool
+    lost_commits_at: datetime | None
     operated_workspaces: set[UUID | None]
     """The first workspace, those with an operator, and None, which owns the shared workers."""
     runs_without_worker: list[Record]

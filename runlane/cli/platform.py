@@ -37,7 +37,7 @@ from runlane.core.errors import Unavailable
 from runlane.core.processes import python_argv
 from runlane.db.connection import open_connection, open_pool, open_transaction
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.local.embedded import upgrade_backup
+from runlane.local.embedded import origin, upgrade_backup
 from runlane.local.embedded.errors import StackError
 from runlane.local.embedded.fork_server import ForkServer, fork_server_environment
 from runlane.local.embedded.processes import ProcessSpec
@@ -45,6 +45,7 @@ from runlane.local.embedded.services import check_listening
 from runlane.local.embedded.state import STOP_GRACE_S, prepare_folder
 from runlane.local.embedded.supervisor import Stack
 from runlane.local.scanner_use import is_scanner_used, retire_worker
+from runlane.maintenance.restore_detection import check_once, is_access_held, record_restore
 from runlane.processes.queue_worker import load_configured_application
 from runlane.registry.fleet.service import WorkerStatus
 from runlane.registry.releases.registrations import try_out
@@ -120,6 +121,8 @@ class PlatformOptions:
     """Those that the application's worker serves."""
     enable_noop: bool = False
     """Let runs use the tool for tests, which can hang or flood a scan worker."""
+    is_restore: bool = False
+    """The operator says that it is a restored copy, and is shown who has access."""
     entry_point: str = "runlane.cli"
     """The module that each process runs. Tests wrap it to change constants."""
 
@@ -184,6 +187,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
             await _migrate(stack, settings, enable_noop=options.enable_noop)
         finally:
             upgrade_backup.drop_draft(stack.folder)
+        is_held = await _notice_restore(stack.folder, settings, is_announced=options.is_restore)
         seeded = await _seed(options, settings)
         if manifests := [command.manifest for command in commands.values()]:
             await register_connectors(settings, UUID(seeded.profile.workspace_id), manifests)
@@ -193,7 +197,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
             settings = settings.model_copy(update={"database_worker_url": worker_url})
         if program:
             await _check_application(settings, program)
-        names, waiting = await _choose_processes(options, settings, seeded)
+        names, waiting = await _choose_processes(options, settings, seeded, is_held=is_held)
         start = partial(_start_processes, stack, options, seeded)
         await _run_together(stack.start_temporal_ui(), start(names))
         starter = asyncio.create_task(_start_scanner_when_used(stack, settings, waiting, start))
@@ -222,8 +226,19 @@ async def _migrate(stack: Stack, settings: Settings, *, enable_noop: bool) -> No
     upgrade_backup.record_version(stack.folder)
 
 
+async def _notice_restore(folder: Path, settings: Settings, *, is_announced: bool) -> bool:
+    """Hold the work of a restored installation before any process starts. Return whether access is held."""
+    if is_announced or ((folder / "postgres").exists() and origin.is_copy(folder)):
+        async with open_transaction(settings.database_system_url, "runlane-cli") as conn:
+            await record_restore(conn, holds_access=not is_announced)
+    origin.adopt(folder)
+    if is_held := await check_once(settings):
+        note("warning: After a restore, work and access wait. Run `runlane admin restored --list`.")
+    return is_held
+
+
 async def _choose_processes(
-    options: PlatformOptions, settings: Settings, seeded: Seeded
+    options: PlatformOptions, settings: Settings, seeded: Seeded, *, is_held: bool
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the processes to start now, and those that wait until the scanner is used."""
     if not options.is_compact:
@@ -232,6 +247,8 @@ async def _choose_processes(
     always = (SERVICES, "work") if settings.work_apps else (SERVICES,)
     # Runlane's own tasks all belong to the scanner: feeds, advisories, sources and tickets.
     scanner = ("gateway", "scan", BUILT_IN_WORKER if settings.work_apps else "work")
+    if is_held:  # The scan worker could not join.
+        return always, scanner
     folder = options.state_dir / "worker"
     credential = load_credential(folder)
     own_worker_id = UUID(credential.worker_id) if credential else None
@@ -272,7 +289,7 @@ async def _wait_until_scanner_is_used(database_url: str) -> None:
             began = time.monotonic()
             with suppress(Unavailable, *DRIVER_ERRORS):  # The table of processes shows an outage.
                 async with pool.acquire() as conn:
-                    if await is_scanner_used(conn):
+                    if await is_scanner_used(conn) and not await is_access_held(conn):
                         return
             # The check reads the waiting tasks. With a large backlog, it must not slow down their workers.
             await asyncio.sleep(

@@ -101,6 +101,18 @@ async def check_servers(settings: Settings, required: Collection[str]) -> None:
         raise invalid_settings(problems)
 
 
+async def require_own_servers(settings: Settings) -> None:
+    """Raise `installation.foreign` if Temporal, Redis or S3 has the mark of another installation."""
+    from runlane.db.connection import open_connection
+    from runlane.db.errors import DRIVER_ERRORS
+    from runlane.maintenance import marks
+
+    with suppress(Unavailable, *DRIVER_ERRORS):  # The API also starts without a migrated database.
+        async with asyncio.timeout(CHECK_TIMEOUT_S), open_connection(settings.database_system_url) as conn:
+            own = await marks.find_installation_id(conn)
+        await marks.require_own(marks.list_places(settings), own)
+
+
 async def require_database(settings: Settings, name: str) -> None:
     """Check that the database URL in the setting `name` works now, without waiting for the server.
 

@@ -285,12 +285,16 @@ class Storage:
         """
         if size_bytes > MAX_OBJECT_BYTES:
             raise CorruptObject(f"Object {key} in object storage is larger than {MAX_OBJECT_BYTES} bytes.")
-        body = await _call(lambda: self._read(key, size_bytes + 1), ignore=_MISSING)
+        body = await self.read_start(key, size_bytes + 1)
         if body is None:
             raise CorruptObject(f"Object {key} does not exist in object storage.")
         if len(body) != size_bytes or hashlib.sha256(body).digest() != sha256:
             raise CorruptObject(f"Object {key} in object storage does not match its recorded size and hash.")
         return body
+
+    async def read_start(self, key: str, max_bytes: int) -> bytes | None:
+        """Return the first bytes of an object, or None if it does not exist."""
+        return await _call(lambda: self._read(key, max_bytes), ignore=_MISSING)
 
     def _read(self, key: str, max_bytes: int) -> bytes:
         response = self._minio.get_object(bucket_name=self._bucket, object_name=self._prefix + key)

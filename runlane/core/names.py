@@ -43,6 +43,7 @@ EVENT_STREAM: Final = "oasm:events"
 DLQ_PREFIX: Final = "oasm:events:dlq:"
 DLQ_INDEX_PREFIX: Final = "oasm:events:dlqindex:"
 """Prefix of the index that records when each event was copied to a dead-letter stream."""
+MARK_KEY: Final = "oasm:installation"
 EVENT_SOURCE: Final = "oasm://core-api"
 
 # PostgreSQL NOTIFY channels
@@ -70,6 +71,9 @@ WORKER_ROLE_PREFIX: Final = "runlane_worker_"
 RESULTS_BUCKET: Final = "job-results"  # Source: job registry specification, "Results".
 AUDIT_BUCKET: Final = "audit-archive"
 SCREENSHOTS_BUCKET: Final = "screenshots"
+MARK_OBJECT: Final = "installation.json"
+MARK_SCHEDULE: Final = "runlane-installation"
+"""With `MARK_KEY`, the marks of `runlane.maintenance.marks`."""
 BUCKETS: Final = (RESULTS_BUCKET, SCREENSHOTS_BUCKET, AUDIT_BUCKET)
 
 # Container labels

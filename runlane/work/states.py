@@ -121,9 +121,9 @@ def has_no_predecessor_sql(item: str) -> str:
 
 
 def is_held_sql(workspace: str) -> str:
-    """Build the condition that a workspace has the pause of `runlane.maintenance.restore`."""
+    """Build the condition that a workspace has the pause after a restore, or may be about to get it."""
     paused = "SELECT workspace_id FROM pauses WHERE resumed_at IS NULL AND level = 'restore'"
-    return f"{workspace} = ANY(ARRAY({paused}))"
+    return f"({workspace} = ANY(ARRAY({paused})) OR (SELECT runlane_is_unchecked()))"
 
 
 def has_paused_run_sql(item: str) -> str:

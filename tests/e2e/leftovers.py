@@ -100,7 +100,7 @@ async def unreferenced_objects(pool: Pool, storage: Storage) -> list[str]:
     """List objects that no row references."""
     descriptions = []
     for name, bucket in _buckets(storage).items():
-        orphans = set(await bucket.keys()) - await _referenced_keys(pool, name)
+        orphans = set(await bucket.keys()) - {names.MARK_OBJECT} - await _referenced_keys(pool, name)
         descriptions += [f"{name}: {key}" for key in sorted(orphans)]
     return descriptions
 

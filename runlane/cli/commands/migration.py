@@ -40,6 +40,13 @@ def migrate(
             help="For --check, the image of the queue workers on a host. Repeatable.",
         ),
     ] = None,
+    reclaim: Annotated[
+        bool,
+        typer.Option(
+            "--reclaim",
+            help="Take over the Temporal namespace, bucket and Redis of an installation that is gone.",
+        ),
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Upgrade the database to this version. Stop Runlane and make a backup first."""
@@ -50,6 +57,8 @@ def migrate(
     settings = load_settings()
     if not check:
         asyncio.run(migrate_database(settings))
+        if reclaim:
+            note(f"Reclaimed: {', '.join(asyncio.run(_reclaim(settings))) or 'nothing'}.")
     state, in_use = asyncio.run(inspect_installation(settings))
     releases = [asdict(each) | {"images": _list_images(each, image_by_host)} for each in in_use]
     result = {"version": own_version(), **asdict(state), "releases": releases}
@@ -86,6 +95,14 @@ def init(
         asyncio.run(create_default_workspace(settings, networks))
     else:
         print_json(asdict(asyncio.run(seed_workspace(settings, known, networks)).profile))
+
+
+async def _reclaim(settings: Settings) -> list[str]:
+    from runlane.db.connection import open_connection
+    from runlane.maintenance import marks
+
+    async with open_connection(settings.database_system_url) as conn:
+        return await marks.reclaim(marks.list_places(settings), await marks.find_installation_id(conn))
 
 
 async def inspect_installation(settings: Settings) -> tuple[DatabaseState, list[CodeInUse]]:

@@ -56,11 +56,12 @@ def api(
         _run("services", _run_services)
         return
     from api.server import serve
-    from runlane.cli.startup import check_servers
+    from runlane.cli.startup import check_servers, require_own_servers
 
     settings = load_settings(REQUIRED_SETTINGS["api"])
     optional = [name for name in ("temporal_address", "s3_endpoint") if getattr(settings, name)]
     asyncio.run(check_servers(settings, [*REQUIRED_SETTINGS["api"], *optional]))
+    asyncio.run(require_own_servers(settings))
     if not settings.temporal_address:
         note("RUNLANE_TEMPORAL_ADDRESS is not set, so this API serves the work queue, but no runs or events.")
     serve(settings)
@@ -340,7 +341,7 @@ async def _until_stopped(
 ) -> None:
     import structlog
 
-    from runlane.cli.startup import check_servers
+    from runlane.cli.startup import check_servers, require_own_servers
     from runlane.core.keepalives import send_keepalives
     from runlane.core.tasks import StoppedDuringStartup, unless_stopped
     from runlane.telemetry.process import open_telemetry
@@ -369,6 +370,8 @@ async def _until_stopped(
         try:
             await unless_stopped(check_servers(settings, required), stop)
             if await unless_stopped(_wait_for_schema(settings, stop), stop):
+                if "temporal_address" in required:
+                    await unless_stopped(require_own_servers(settings), stop)
                 async with _announce(name, settings, stop):
                     await process(settings, stop)
         except* StoppedDuringStartup:

@@ -48,30 +48,50 @@ def restored(
     release: Annotated[
         bool, typer.Option("--release", help="Resume the paused work in all workspaces.")
     ] = False,
+    confirm: Annotated[
+        bool, typer.Option("--confirm-access", help="Let the listed keys and members use Runlane again.")
+    ] = False,
 ) -> None:
-    """Make a restored database safe to use. Run this before you start any Runlane process.
+    """Review and resume a restored database.
 
-    The command pauses work that has side effects, signs everyone out, and lists who has access and which work
-    is waiting. After reviewing the lists, use the options to discard or resume that work.
+    Runlane notices most restores by itself. For any other, run this without options before you start Runlane.
+    It then pauses work that has side effects, signs everyone out, and lists who has access and what waits.
     """
-    if show + discard + release > 1:
-        raise CommandError("Use --list, --discard and --release one at a time.", ExitCode.USAGE)
+    if show + discard + release + confirm > 1:
+        message = "Use --list, --discard, --confirm-access and --release one at a time."
+        raise CommandError(message, ExitCode.USAGE)
     if only and not discard:
         raise CommandError("--only limits what is discarded. Add --discard, or leave it out.", ExitCode.USAGE)
-    asyncio.run(_run(show=show, discard=discard, only=only or [], release=release))
+    asyncio.run(_run(show=show, discard=discard, only=only or [], release=release, confirm=confirm))
 
 
-async def _run(*, show: bool, discard: bool, only: list[str], release: bool) -> None:
+async def _run(*, show: bool, discard: bool, only: list[str], release: bool, confirm: bool) -> None:
     from runlane.cli.platform import PlatformOptions, open_platform
-    from runlane.maintenance import restore, restore_review
+    from runlane.cli.startup import require_database
+    from runlane.maintenance import restore, restore_detection, restore_review
     from runlane.telemetry.logs import configure
 
     configure("console", "warning")
+    is_announced = not (show or discard or release or confirm)
     settings = keys.load_settings(may_be_stopped=True)
     async with AsyncExitStack() as stack:
         if not settings.database_system_url and (state_dir() / "state.json").exists():
-            servers = open_platform(PlatformOptions(state_dir(), processes=(), guarded=True), os.environ)
+            options = PlatformOptions(state_dir(), processes=(), guarded=True, is_restore=is_announced)
+            servers = open_platform(options, os.environ)
             settings = (await stack.enter_async_context(servers)).settings
+        if is_announced:
+            await keys.in_transaction(settings, partial(restore_detection.record_restore, holds_access=False))
+        await require_database(settings, "database_system_url")
+        # Otherwise the API's first check could pause again what is released here.
+        is_held = await restore_detection.check_once(settings)
+        if confirm:
+            await keys.in_transaction(settings, restore_detection.confirm_access)
+        if is_held or is_announced:
+            await keys.in_transaction(settings, _print_access)
+            state = "are held" if is_held and not confirm else "have access"
+            note(f"These keys and members {state}. Revoke or remove those that lost access after the backup.")
+        if is_held and not confirm:
+            note("Then run `runlane admin restored --confirm-access`.")
         if release:
             count = await keys.in_transaction(settings, restore.release_work)
             note(f"Workspaces released: {count}.")
@@ -79,10 +99,7 @@ async def _run(*, show: bool, discard: bool, only: list[str], release: bool) -> 
         if discard:
             dropped = await keys.in_transaction(settings, partial(restore_review.discard_waiting, only=only))
             note(f"Discarded: {len(dropped)}.")
-        elif not show:
-            await keys.in_transaction(settings, restore.hold_work)
-            await keys.in_transaction(settings, _print_access)
-            note("These keys and members have access. Revoke or remove those that lost it after the backup.")
+        elif is_announced:
             note("Tasks, intrusive scans and deliveries are paused. Schedules catch up once Runlane runs,")
             note("so start it, and then look again with `runlane admin restored --list`.")
         waiting = await keys.in_transaction(settings, restore_review.list_waiting)

@@ -37,6 +37,7 @@ from runlane.db.tables.execution import (
 )
 from runlane.db.tables.fleet import (
     api_replicas,
+    database_progress,
     gateway_replicas,
     outages,
     parked_units,

@@ -128,6 +128,19 @@ parked_units = table(
     sa.PrimaryKeyConstraint("loop", "unit"),
 )
 
+# The last check for a restore. See `runlane.maintenance.restore_detection`.
+database_progress = table(
+    "database_progress",
+    required("singleton", sa.Boolean, default="true"),
+    required("copy_id", sa.Uuid),
+    required("checked_at", Timestamp),
+    required("marked_at", JSONB, default="'{}'"),
+    nullable("restored_at", Timestamp),
+    required("is_access_held", sa.Boolean, default="false"),
+    nullable("lost_commits_at", Timestamp),
+    sa.PrimaryKeyConstraint("singleton"),
+)
+
 # An upgrade of the installation. See `runlane.processes.workflow_replacement`.
 upgrades = table(
     "upgrades",

@@ -144,7 +144,8 @@ async def test_credential_cannot_borrow_privileges(step: Step, pool: Pool) -> No
               AND prorettype <> 'trigger'::regtype
               AND has_function_privilege('runlane_worker_staging', oid, 'EXECUTE')"""
     )
-    assert [name for (name,) in as_owner] == ["runlane_worker_workspaces"]  # It returns the caller's own.
+    # The first returns only whether claims must wait, and the second the caller's own.
+    assert sorted(name for (name,) in as_owner) == ["runlane_is_unchecked", "runlane_worker_workspaces"]
     roles = await pool.fetch("SELECT rolname FROM pg_roles WHERE rolname <> 'runlane_worker_staging'")
     for statement in (
         *(f"SET ROLE {role}" for (role,) in roles),

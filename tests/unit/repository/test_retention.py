@@ -59,7 +59,8 @@ KEPT_BECAUSE = {
         schedules rates exclusions blackout_windows notification_rules integrations integration_secrets feeds
         knowledge_settings knowledge_publications worker_credentials secret_bindings""",
     "They have one row for each worker, lane or installation.": """
-        workers worker_polls lane_checkpoints lane_reports bus_state notification_state channel_secret""",
+        workers worker_polls lane_checkpoints lane_reports bus_state notification_state channel_secret
+        database_progress""",
     "They hold the inventory, which grows with discoveries and not with scans.": """
         asset_addresses asset_origins host_marks related_domains project_assets source_records ports
         asset_services technologies service_coverage target_summaries vulnerabilities finding_locations
