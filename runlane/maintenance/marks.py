@@ -24,14 +24,13 @@ from temporalio.client import (
 from temporalio.service import RPCError, RPCStatusCode
 
 from runlane.bridge.bus import stream
-from runlane.clients import temporal
-from runlane.clients.storage import Storage
+from runlane.clients.storage import Storage, StorageConfig
+from runlane.clients.temporal import TemporalConfig, connect
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import workspaces
-from runlane.settings import Settings, has_own_temporal
 
 TIMEOUT_S: Final = 3.0
 _MAX_BYTES: Final = 1_000
@@ -46,6 +45,21 @@ class Mark(BaseModel):
 
     def is_foreign(self, own: UUID | None) -> bool:
         return self.installation not in (None, own)
+
+
+class Servers(Protocol):
+    """The settings that say where an installation's servers are."""
+
+    @property
+    def database_system_url(self) -> str: ...
+    @property
+    def redis_url(self) -> str: ...
+    @property
+    def storage(self) -> StorageConfig: ...
+    @property
+    def temporal(self) -> TemporalConfig: ...
+    @property
+    def has_own_temporal(self) -> bool: ...
 
 
 class Place(Protocol):
@@ -95,13 +109,13 @@ class _Bucket:
 class _Namespace:
     """The mark is the note of a schedule that never fires. Temporal Cloud lets no client edit a namespace."""
 
-    settings: Settings
+    config: TemporalConfig
     name: str = "Temporal namespace"
     remedy: str = "Choose another one in RUNLANE_TEMPORAL_NAMESPACE"
     keeps_progress: bool = False
 
     async def read(self) -> str | None:
-        client = await temporal.connect(self.settings.temporal)
+        client = await connect(self.config)
         try:
             return (await client.get_schedule_handle(names.MARK_SCHEDULE).describe()).schedule.state.note
         except RPCError as error:
@@ -110,7 +124,7 @@ class _Namespace:
             return None
 
     async def write(self, text: str) -> None:
-        client = await temporal.connect(self.settings.temporal)
+        client = await connect(self.config)
         action = ScheduleActionStartWorkflow("None", id=names.MARK_SCHEDULE, task_queue=names.MARK_SCHEDULE)
         try:
             state = ScheduleState(note=text, paused=True)
@@ -119,14 +133,14 @@ class _Namespace:
             await client.get_schedule_handle(names.MARK_SCHEDULE).pause(note=text)
 
 
-def list_places(settings: Settings) -> list[Place]:
+def list_places(settings: Servers) -> list[Place]:
     places: list[Place] = []
     if settings.redis_url:
         places.append(_Stream(settings.redis_url))
-    if settings.s3_endpoint:
+    if settings.storage.endpoint:
         places.append(_Bucket(Storage(settings.storage, timeout_s=TIMEOUT_S)))
-    if settings.temporal_address and not has_own_temporal():
-        places.append(_Namespace(settings))
+    if settings.temporal.address and not settings.has_own_temporal:
+        places.append(_Namespace(settings.temporal))
     return places
 
 

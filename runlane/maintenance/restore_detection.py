@@ -16,7 +16,6 @@ import structlog
 from runlane.db.connection import Connection, Pool, open_pool
 from runlane.maintenance import marks, restore
 from runlane.maintenance.marks import Mark, Place
-from runlane.settings import Settings
 from runlane.work.enqueue import NOTIFY_WORKERS
 
 INTERVAL: Final = timedelta(seconds=15)
@@ -80,7 +79,7 @@ class RestoreDetector:
             }
 
 
-async def check_once(settings: Settings) -> bool:
+async def check_once(settings: marks.Servers) -> bool:
     """Check for a restore before any API has, and return whether access is held."""
     places = [each for each in marks.list_places(settings) if each.keeps_progress]
     async with await open_pool(settings.database_system_url, size=1, name="runlane-cli") as pool:

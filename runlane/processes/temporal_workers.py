@@ -47,7 +47,7 @@ from runlane.processes.database import (
 )
 from runlane.processes.workflow_replacement import replace_workflows
 from runlane.registry.lifecycle.metrics import initialize_job_metrics, initialize_run_metrics
-from runlane.settings import Settings, has_own_temporal
+from runlane.settings import Settings
 from runlane.telemetry import health
 from workflows.registration import WORKFLOWS
 from workflows.schedule_reconciliation import reconcile_schedules
@@ -105,7 +105,9 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
     Running activities are then given time to finish.
     """
     client, pool = await unless_stopped(_connect(settings, "runlane-core"), stop)
-    activities = RunActivities(pool, heartbeat_s=BATCH_HEARTBEAT_TIMEOUT_S, may_cancel=not has_own_temporal())
+    activities = RunActivities(
+        pool, heartbeat_s=BATCH_HEARTBEAT_TIMEOUT_S, may_cancel=not settings.has_own_temporal
+    )
     worker = Worker(
         client,
         task_queue=names.CORE_QUEUE,

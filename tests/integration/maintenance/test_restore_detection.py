@@ -15,10 +15,12 @@ from runlane.maintenance import marks
 from runlane.maintenance.marks import Mark
 from runlane.maintenance.restore import release_work
 from runlane.maintenance.restore_detection import RestoreDetector, confirm_access
+from runlane.work.claims import claim_items
+from runlane.work.model import WorkClaimRequest
 from tests.support.api_harness import assert_problem
 from tests.support.api_resources import operations
 from tests.support.console.client import anonymous, create_link
-from tests.support.registry.task_steps import echo
+from tests.support.work.work_queue_harness import QueueHarness, item
 
 pytestmark = pytest.mark.integration
 
@@ -83,17 +85,22 @@ async def has_lost_commits(settings):
     return "database commits" in list_failures(await check_health(only_database, client))
 
 
-async def test_loaded_dump_holds_claims_even_before_it_is_noticed(flow, pool, database):
-    await flow.save("pay", {"charge": echo()})
+async def test_loaded_dump_holds_claims_even_before_it_is_noticed(pool, database, workspace_id):
+    async def claim():
+        async with pool.acquire() as conn, conn.transaction():
+            return await claim_items(
+                conn, WorkClaimRequest("w", {"general": 1}, {"pay": timedelta(minutes=1)})
+            )
+
     assert not await check(pool, [])
-    await flow.start_saved("pay")
+    await QueueHarness(pool, workspace_id).enqueue(item(kind="pay"))
 
     await load_dump(database)
 
-    assert await flow.claim() == []
+    assert await claim() == []
     assert await check(pool, [])
     assert not await check(pool, [])
-    assert len(await flow.claim()) == 1
+    assert len(await claim()) == 1
 
 
 @pytest.mark.parametrize("index", [0, 1], ids=["Redis", "S3"])
