@@ -26,7 +26,13 @@ from api.inventory.routes import router as inventory
 from api.jobs.routes import router as jobs
 from api.lazy_app import LazyApp
 from api.members.routes import router as members
-from api.middleware import API_HEADERS, RequestIdMiddleware, RequestLimitMiddleware, SecurityHeadersMiddleware
+from api.middleware import (
+    API_HEADERS,
+    NoticeMiddleware,
+    RequestIdMiddleware,
+    RequestLimitMiddleware,
+    SecurityHeadersMiddleware,
+)
 from api.networks.routes import router as networks
 from api.notifications.routes import router as notifications
 from api.ownership.routes import router as ownership
@@ -109,6 +115,7 @@ def create_app(settings: Settings, *, owns_telemetry: bool = True) -> FastAPI:
         redirect_slashes=False,
     )
     # Middleware added last runs first, so every rejection becomes a problem document with a request id.
+    app.add_middleware(NoticeMiddleware)
     app.add_middleware(RequestLimitMiddleware)
     app.add_middleware(AuthenticationMiddleware)
     problems.install(app)

@@ -1,13 +1,15 @@
-"""Middleware for request ids, security headers and the limits of a request."""
+"""Middleware for request ids, notices, security headers and the limits of a request."""
 
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 from tempfile import NamedTemporaryFile, SpooledTemporaryFile
 from typing import IO, Final
+from urllib.parse import quote
 from uuid import uuid4
 
 import structlog
@@ -20,6 +22,7 @@ from api.resources import Resources
 from runlane.core import names
 from runlane.core.errors import Refused, TooLarge
 from runlane.core.offload import run_in_thread
+from runlane.inventory.protection import collect_notices
 from runlane.inventory.sources.model import MAX_FILE_BYTES
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES
 from runlane_sdk._values.json_limits import (
@@ -28,6 +31,7 @@ from runlane_sdk._values.json_limits import (
     MAX_VALUE_PARTS,
     describe_too_many_parts,
 )
+from runlane_sdk._values.text import shorten
 
 MAX_BODY_BYTES: Final = MAX_REQUEST_BYTES
 """The size limit of a request body, except on the routes for uploads, inputs and signals."""
@@ -38,6 +42,7 @@ BODY_TIMEOUT_S: Final = 300.0
 ABANDON_AFTER_S: Final = 1.0
 """Younger requests are never cancelled: interrupting a statement costs more than letting a quick one end."""
 
+_MAX_NOTICE_LENGTH: Final = 600
 _HSTS: Final = "max-age=31536000"
 _UPLOAD_LIMITS: Final = {
     names.IMPORTS_PATH: names.MAX_IMPORT_BYTES,
@@ -94,6 +99,27 @@ class RequestIdMiddleware:
 
         with structlog.contextvars.bound_contextvars(request_id=request_id):
             await self._app(scope, receive, send_with_id)
+
+
+class NoticeMiddleware:
+    """Middleware that tells the caller of a successful request which policies it took hosts out of."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_with_notice(message: Message) -> None:
+            if (
+                message["type"] == "http.response.start"
+                and notices
+                and HTTPStatus(message["status"]).is_success
+            ):
+                text = shorten(" ".join(notices), _MAX_NOTICE_LENGTH)
+                MutableHeaders(scope=message)[names.NOTICE_HEADER] = quote(text, safe=" ()*,/:")
+            await send(message)
+
+        with collect_notices() as notices:
+            await self._app(scope, receive, send_with_notice)
 
 
 class SecurityHeadersMiddleware:

@@ -964,6 +964,34 @@ GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE finding_locations TO runlane_api;
 GRANT SELECT ON TABLE finding_locations TO runlane_member;
 GRANT SELECT ON TABLE finding_locations TO runlane_worker;
 
+-- former_coverage
+
+CREATE TABLE former_coverage (
+    id uuid DEFAULT uuidv7() NOT NULL,
+    workspace_id uuid NOT NULL,
+    policy_id uuid NOT NULL,
+    network_id uuid,
+    value text NOT NULL,
+    path text COLLATE pg_catalog."C"
+);
+
+ALTER TABLE ONLY former_coverage FORCE ROW LEVEL SECURITY;
+COMMENT ON TABLE former_coverage IS 'A host, *.DOMAIN or range that left a policy while no target contained it.';
+COMMENT ON COLUMN former_coverage.path IS 'NULL for a range, which may be wider than a path can express.';
+ALTER TABLE ONLY former_coverage
+    ADD CONSTRAINT former_coverage_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY former_coverage
+    ADD CONSTRAINT former_coverage_workspace_id_policy_id_network_id_value_key UNIQUE NULLS NOT DISTINCT (workspace_id, policy_id, network_id, value);
+CREATE INDEX former_coverage_path ON former_coverage USING btree (workspace_id, path);
+ALTER TABLE ONLY former_coverage
+    ADD CONSTRAINT former_coverage_workspace_id_fkey FOREIGN KEY (workspace_id) REFERENCES workspaces(id) ON DELETE CASCADE;
+ALTER TABLE ONLY former_coverage
+    ADD CONSTRAINT former_coverage_workspace_id_network_id_fkey FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks(workspace_id, id) ON DELETE CASCADE;
+ALTER TABLE former_coverage ENABLE ROW LEVEL SECURITY;
+CREATE POLICY tenant ON former_coverage TO runlane_api USING ((workspace_id = (NULLIF(current_setting('runlane.workspace'::text, true), ''::text))::uuid));
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE former_coverage TO runlane_system;
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE former_coverage TO runlane_api;
+
 -- gateway_replicas
 
 CREATE TABLE gateway_replicas (

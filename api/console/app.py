@@ -35,6 +35,7 @@ from runlane.core.errors import Forbidden, Invalid, Refused
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db.connection import Connection
 from runlane.db.project_limits import limit_to_projects, whole_workspace
+from runlane.inventory.protection import collect_notices
 from runlane.workspaces import sessions
 from runlane.workspaces.api_keys import Permission
 
@@ -155,7 +156,7 @@ async def _submit(route: ConsoleRoute, context: Context, form: Form) -> Response
         if form.is_upload:
             return partial(_submit_upload, route, context, form, body)
         async with context.access.conn.transaction():  # A savepoint, so that a rejected form changes nothing.
-            result = await form.submit(body)
+            result = await _apply(form, body)
             if form.can_validate and context.value("_validate"):
                 raise _Validated  # noqa: TRY301
             await reauthentication.renew_session(context, credentials)
@@ -174,13 +175,23 @@ async def _submit_upload(route: ConsoleRoute, context: Context, form: Form, body
     refusal: Refused = forms.invalid_fields({"file": "Choose a file."})
     if getattr(context.request.state, "has_file", False):
         try:
-            return _finish(context, form, await form.submit(body))
+            return _finish(context, form, await _apply(form, body))
         except Refused as error:
             refusal = error
     async with _transaction(route, context.request) as conn:
         context.access = replace(context.access, conn=conn)
         await _audit_refusal(route, context, refusal)
         return await _show_form(route, context, form, refusal)
+
+
+async def _apply(form: Form, body: object) -> object:
+    """Submit a form, and add the policies that it took hosts out of to its message."""
+    with collect_notices() as notices:
+        result = await form.submit(body)
+    if not notices or isinstance(result, Response | View):
+        return result
+    done = result if isinstance(result, Done) else Done(form.message)
+    return replace(done, message=" ".join([done.message, *notices]))
 
 
 def _finish(context: Context, form: Form, result: object) -> Response:

@@ -60,7 +60,12 @@ async def start_import(
     ):
         options = query.model_dump(exclude={"format"})
         scan = imports.ScanImport(
-            workspace_id, file, created_by=principal.name, actor=access.actor, **options
+            workspace_id,
+            file,
+            created_by=principal.name,
+            actor=access.actor,
+            may_lift_policies=principal.has(Permission.POLICIES_WRITE),
+            **options,
         )
         started = await imports.start_import(access.conn, scan)
     response.headers["Location"] = f"{names.IMPORTS_PATH}/{started.run_id}"
@@ -92,6 +97,7 @@ async def add_finding(
             body.network,
             create_targets=body.create_target,
             is_strict=True,
+            may_lift_policies=access.principal.has(Permission.POLICIES_WRITE),
         )
         started = await imports.start_import(access.conn, scan)
     response.headers["Location"] = f"{names.IMPORTS_PATH}/{started.run_id}"

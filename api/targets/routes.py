@@ -39,7 +39,7 @@ async def create_target(access: WriteTargets, body: NewTarget) -> Target:
     the target must be either a host name, or an address in that network's ranges.
     """
     return await service.create_target(
-        access.conn, access.workspace_id, body.value, body.network, access.actor
+        access.conn, access.workspace_id, body.value, body.network, access.audit_context(None)
     )
 
 
@@ -50,7 +50,7 @@ async def import_targets(access: WriteTargets, body: TargetImport) -> TargetsImp
     If any line is invalid, nothing is imported and `errors` lists every invalid line.
     """
     request = ImportRequest(body.text, body.format, body.network)
-    return await service.import_targets(access.conn, access.workspace_id, request, access.actor)
+    return await service.import_targets(access.conn, access.workspace_id, request, access.audit_context(None))
 
 
 @router.post("/targets/tags", responses=problems(NotFound))
@@ -73,6 +73,9 @@ async def get_target(access: ReadTargets, target_id: TargetId) -> Target:
 async def delete_target(access: WriteTargets, target_id: TargetId) -> Target:
     """Delete a target, and remove its scan results from lists and reports.
 
-    This fails while the target is being scanned.
+    This fails while the target is being scanned. If it takes a host that can still be scanned out of a
+    policy, it also needs the permission `policies:write`.
     """
-    return await service.delete_target(access.conn, access.workspace_id, target_id, access.actor)
+    return await service.delete_target(
+        access.conn, access.workspace_id, target_id, access.audit_context(None)
+    )

@@ -11,7 +11,8 @@ from dataclasses import asdict
 from functools import cache
 from itertools import batched, pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
+from urllib.parse import unquote
 from uuid import UUID
 
 from runlane.cli.errors import Cause, CommandError, ExitCode, describe_invalid, exit_code_of_status
@@ -19,7 +20,7 @@ from runlane.cli.stopped import refuse_if_stopped
 from runlane.core.errors import Invalid
 from runlane.core.files import write_private
 from runlane.core.hosts import parse_range
-from runlane.core.names import CONSOLE_PATH
+from runlane.core.names import CONSOLE_PATH, NOTICE_HEADER
 from runlane_sdk._transport import rest
 from runlane_sdk._transport.rest import (
     PROFILE_FILE,
@@ -33,6 +34,7 @@ from runlane_sdk._transport.rest import (
 from runlane_sdk.errors import ApiError, NotConfigured
 
 if TYPE_CHECKING:
+    import httpx2
     from pydantic import TypeAdapter
 
 
@@ -194,6 +196,14 @@ class ApiClient(RestClient):
                 message = f"Target {value!r}: {error['detail']}"
                 raise CommandError(message, ExitCode.REFUSED, cause=Cause(code), hint=_HINTS.get(code, ""))
             yield from get_field(result, "created", list[Json])
+
+    def _send(self, method: str, path: str, *, stream: bool = False, **options: Any) -> httpx2.Response:
+        response = super()._send(method, path, stream=stream, **options)
+        if notice := response.headers.get(NOTICE_HEADER):
+            from runlane.cli.output import note  # That module imports this one.
+
+            note(unquote(notice))
+        return response
 
     def _wait_for_rate_limit(self, wait_s: int) -> None:
         print(f"Rate limit reached. Retrying in {wait_s} s.", file=sys.stderr, flush=True)

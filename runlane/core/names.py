@@ -98,6 +98,8 @@ WORKER_INCARNATION_HEADER: Final = "X-Runlane-Incarnation"
 GATEWAY_INCARNATION_KEY: Final = "runlane-incarnation"
 """The gRPC metadata equivalent of `WORKER_INCARNATION_HEADER`."""
 REQUEST_ID_HEADER: Final = "X-Request-Id"
+NOTICE_HEADER: Final = "X-Runlane-Notice"
+"""A percent-encoded sentence about the policies that a successful request took hosts out of."""
 
 RunKind = Literal["workflow", "scan", "import"]
 """The kind of a run in the API. The database, events and Temporal keep the names below."""

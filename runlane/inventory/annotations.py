@@ -16,6 +16,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.lookups import lookup_sql
 from runlane.db.tables import assets
+from runlane.inventory import protection
 from runlane.inventory.projects.membership import reevaluate_hosts
 from runlane.inventory.scopes import is_pattern, resolve_scope
 from runlane.inventory.targets.selection import hosts_in
@@ -67,6 +68,7 @@ async def tag_hosts(conn: Connection, workspace_id: UUID, request: TagUpdate, au
         Invalid: `targets.tags` for an invalid tag; `hosts.tags` for too many tags; `hosts.none` for an empty
             request; `hosts.too_many` if the hosts belong to more than `MAX_TARGETS` targets.
         NotFound: The scope has an unknown name or no host, or names a host that no run has found yet.
+        PolicyLifted: A policy would no longer cover a host.
     """
     if not (request.add or request.remove) or not request.scope:
         detail = "Select hosts with `scope`, and set `add` or `remove`."
@@ -81,7 +83,9 @@ async def tag_hosts(conn: Connection, workspace_id: UUID, request: TagUpdate, au
         detail = f"{subject} in the inventory yet. Scan it first, or use `runlane target tag`."
         raise NotFound(detail, code="host.not_found")
     subject = names.workspace_subject(workspace_id)
-    return await _update_tags(conn, workspace_id, hosts, (request.add, request.remove), audit, subject)
+    change = protection.Change(host_ids=[host.id for host in hosts], tags=set(check_tags(request.remove)))
+    async with protection.guard(conn, workspace_id, change, audit):
+        return await _update_tags(conn, workspace_id, hosts, (request.add, request.remove), audit, subject)
 
 
 async def annotate_host(
@@ -98,12 +102,15 @@ async def annotate_host(
     Raises:
         Invalid: `targets.tags`.
         NotFound: `host.not_found`.
+        PolicyLifted: A policy would no longer cover the host.
     """
-    await locks.lock_inventory(conn, [(await get_annotations(conn, workspace_id, asset_id)).target_id])
-    host, subject = await get_annotations(conn, workspace_id, asset_id), names.asset_subject(asset_id)
-    if tags is not None:
-        changes = sorted(set(tags) - set(host.tags)), sorted(set(host.tags) - set(tags))
-        await _update_tags(conn, workspace_id, [host], changes, audit, subject)
+    subject = names.asset_subject(asset_id)
+    async with protection.guard(conn, workspace_id, protection.Change(host_ids=[asset_id]), audit):
+        await locks.lock_inventory(conn, [(await get_annotations(conn, workspace_id, asset_id)).target_id])
+        host = await get_annotations(conn, workspace_id, asset_id)
+        if tags is not None:
+            changes = sorted(set(tags) - set(host.tags)), sorted(set(host.tags) - set(tags))
+            await _update_tags(conn, workspace_id, [host], changes, audit, subject)
     if note is not None and note != host.note:
         await query.execute(
             conn, update(assets).filter_by(workspace_id=workspace_id, id=asset_id).values(note=note)

@@ -197,7 +197,7 @@ async def accept_domains(
 
     Raises:
         NotFound: `related_domain.not_found`.
-        Invalid: As for `create_target`.
+        Invalid, PolicyLifted: As for `create_target`.
     """
     await lock_for_addition(conn, workspace_id)
     domains = await get_related_domains(conn, workspace_id, keys)
@@ -205,7 +205,7 @@ async def accept_domains(
     for domain in domains:
         network = str(domain.network_id) if domain.network_id else None
         if await find_target(conn, workspace_id, domain.value, network) is None:
-            await create_target(conn, workspace_id, domain.value, network, audit.actor)
+            await create_target(conn, workspace_id, domain.value, network, audit)
     return await get_related_domains(conn, workspace_id, keys)
 
 

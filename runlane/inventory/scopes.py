@@ -15,7 +15,7 @@ from ipaddress import ip_network
 from typing import Final
 from uuid import UUID
 
-from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.core.errors import Invalid, NotFound
 from runlane.core.hosts import containing_values, normalize_host, normalize_name, parse_range
 from runlane.core.names import is_uuid
 from runlane.db import query
@@ -23,8 +23,8 @@ from runlane.db.connection import Connection
 from runlane_sdk.scope import Scope
 
 __all__ = [
-    "ListScope", "Scope", "find_protecting_policy", "find_used_ranges", "is_pattern", "name_scope",
-    "normalize_hosts", "require_unprotected", "resolve_list_scope", "resolve_scope", "suggesting",
+    "ListScope", "Scope", "find_used_ranges", "is_pattern", "name_scope", "normalize_hosts",
+    "resolve_list_scope", "resolve_scope", "suggesting",
 ]  # fmt: skip
 
 MAX_PATTERNS: Final = 20
@@ -78,17 +78,6 @@ FROM projects WHERE workspace_id = $1 AND id = ANY ($3::uuid[])
 """
 
 
-_PROTECTING_POLICY: Final = """
-SELECT format('%s %s', name, id) FROM (
-  SELECT 'exclusion' AS name, id, workspace_id, scope FROM exclusions
-  UNION ALL SELECT 'blackout window', id, workspace_id, scope FROM blackout_windows
-    WHERE ends_at IS NULL OR ends_at > statement_timestamp()
-  UNION ALL SELECT 'pause', id, workspace_id, scope FROM pauses WHERE resumed_at IS NULL
-  UNION ALL SELECT 'rate limit', id, workspace_id, scope FROM rates) policy
-WHERE workspace_id = $1 AND scope -> $2::text ? $3 LIMIT 1
-"""
-
-
 @contextmanager
 def suggesting(*, targets: bool, hosts: bool) -> Iterator[None]:
     """Suggest only the names that a caller may list. `targets` includes tags and projects."""
@@ -104,19 +93,6 @@ class ListScope(Scope):
 
     Only lists and reports use it. A run must not follow such a name to its other addresses.
     """
-
-
-async def find_protecting_policy(conn: Connection, workspace_id: UUID, kind: str, key: str) -> str | None:
-    """Return the kind and ID of a restriction on scanning that names a `target`, `tag` or `project`."""
-    policy: str | None = await conn.fetchval(_PROTECTING_POLICY, workspace_id, f"{kind}s", key)
-    return policy
-
-
-async def require_unprotected(conn: Connection, workspace_id: UUID, kind: str, key: UUID) -> None:
-    """Raise `<kind>.in_use` if deleting a `target` or `project` would lift a restriction on scanning."""
-    if policy := await find_protecting_policy(conn, workspace_id, kind, str(key)):
-        detail = f"The {policy} names this {kind}, and would no longer protect its hosts. Delete it first."
-        raise Conflict(detail, code=f"{kind}.in_use")
 
 
 async def resolve_scope(

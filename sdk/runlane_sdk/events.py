@@ -398,6 +398,13 @@ class TargetUpdated(EventPayload):
     reason: str | None = None
 
 
+class TargetWithheld(EventPayload):
+    source_id: UUID
+    name: str
+    value: str
+    description: str
+
+
 class VulnerabilityAssigned(EventPayload):
     vulnerability_id: UUID
     asset_id: UUID
@@ -717,6 +724,7 @@ EVENT_CLASSES: dict[str, type[EventPayload]] = {
     "target.scan.failed": TargetScanFailed,
     "target.scan.started": TargetScanStarted,
     "target.updated": TargetUpdated,
+    "target.withheld": TargetWithheld,
     "vulnerability.assigned": VulnerabilityAssigned,
     "vulnerability.bulk_updated": VulnerabilityBulkUpdated,
     "vulnerability.cleared": VulnerabilityCleared,

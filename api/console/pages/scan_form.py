@@ -126,7 +126,7 @@ async def resolve_scan(context: Context, body: ScanForm, shown: Collection[str] 
         if target is None:
             access.principal.require(Permission.TARGETS_WRITE)
             target = await targets.create_target(
-                access.conn, access.workspace_id, text, body.network, access.actor
+                access.conn, access.workspace_id, text, body.network, access.audit_context(None)
             )
         entries.append(str(target.id))
     values: dict[str, object] = {"scope": body.scope.as_json() | {"targets": entries}}

@@ -57,6 +57,7 @@ TITLES: Final = {
     "asset": "Host {value} {verb}",
     "target.scan": "Scan of {target} {verb}",
     "target.updated": "Tags of targets changed: {value}",
+    "target.withheld": "Source {name} needs permission to add the protected target {value}",
     "target": "Target {value} {verb}",
     "network": "Network {value} {verb}",
     "scan.schedule.fired": "Schedule {name} started a run",

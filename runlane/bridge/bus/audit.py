@@ -91,6 +91,7 @@ class AuditAction(StrEnum):
     NOTIFICATION_UNMUTE = "notification.unmute"
     PAUSE = "pause.set"
     PAUSE_LIFT = "pause.lift"
+    POLICY_LIFT = "policy.lift"
     RATE = "rate.set"
     RATE_REMOVE = "rate.remove"
     DOMAIN_ACCEPT = "related_domain.accept"
@@ -182,6 +183,8 @@ class AuditContext:
     """Whether the actor has the permission `events:read`."""
     may_bind_secrets: bool = False
     """Whether the actor has the permission `secrets:write`."""
+    may_lift_policies: bool = False
+    """Whether the actor has the permission `policies:write`."""
 
     @property
     def clean_reason(self) -> str | None:

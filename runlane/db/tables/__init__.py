@@ -102,6 +102,7 @@ from runlane.db.tables.outbound import (
 from runlane.db.tables.policies import (
     blackout_windows,
     exclusions,
+    former_coverage,
     pauses,
     rate_shares,
     rate_waiters,

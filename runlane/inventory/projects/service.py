@@ -38,9 +38,9 @@ from runlane.db.tables import (
     projects,
     schedules,
 )
+from runlane.inventory import protection
 from runlane.inventory.findings.conditions import projects_of_sql
 from runlane.inventory.projects.model import MembershipRule, RuleKind, parse_rules
-from runlane.inventory.scopes import require_unprotected
 from runlane.inventory.targets.selection import find_missing_targets
 
 QUOTA: Final = Quota("project", projects, 100)
@@ -150,20 +150,28 @@ async def update_project(
     Raises:
         Stale: The project has changed since `changes.version`.
         Invalid, Conflict: As for `create_project`.
+        PolicyLifted: A policy that names the project would no longer cover a host.
     """
     rules = None if changes.rules is None else await _resolve_rules(conn, workspace_id, changes.rules)
     values = await _to_columns(conn, workspace_id, project_id, changes.settings)
-    project = await _fetch_project(conn, workspace_id, project_id, lock=True)
-    check_version("project", current=project.version, expected=changes.version)
-    name = changes.name or project.name
-    validate_resource_name(name)
-    await QUOTA.reserve_name(conn, workspace_id, name, _IS_LIVE, projects.c.id != project_id)
-    restart: dict[str, object] = {}
-    if rules is not None:
-        await query.execute(conn, delete(project_rules).where(_in_project(project_rules, project)))
-        await _insert_rules(conn, project, rules)
-        now = query.clock_timestamp()
-        restart = {"updated_at": now, "due_at": now, "evaluation_cursor": None, "needs_reevaluation": False}
+    change = protection.Change(project_id=None if rules is None else project_id, new_rules=rules or ())
+    async with protection.guard(conn, workspace_id, change, audit):
+        project = await _fetch_project(conn, workspace_id, project_id, lock=True)
+        check_version("project", current=project.version, expected=changes.version)
+        name = changes.name or project.name
+        validate_resource_name(name)
+        await QUOTA.reserve_name(conn, workspace_id, name, _IS_LIVE, projects.c.id != project_id)
+        restart: dict[str, object] = {}
+        if rules is not None:
+            await query.execute(conn, delete(project_rules).where(_in_project(project_rules, project)))
+            await _insert_rules(conn, project, rules)
+            now = query.clock_timestamp()
+            restart = {
+                "updated_at": now,
+                "due_at": now,
+                "evaluation_cursor": None,
+                "needs_reevaluation": False,
+            }
     project = await _save_next_version(conn, project, name=name, **values, **restart)
     await _emit(conn, EVENT_CATALOG.project.updated, project, audit)
     return await _load_details(conn, project)
@@ -180,7 +188,7 @@ async def delete_project(
         Conflict: `project.in_use`, an exclusion, blackout window or rate limit names it.
     """
     project = await _fetch_project(conn, workspace_id, project_id, lock=True)
-    await require_unprotected(conn, workspace_id, "project", project_id)
+    await protection.require_unnamed(conn, workspace_id, project_id)
     project = await _save_next_version(conn, project, deleted_at=query.clock_timestamp())
     deleted = await _load_details(conn, project)
     for table in (project_rules, project_assets, pending_triggers):

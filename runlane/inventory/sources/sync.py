@@ -6,16 +6,20 @@ Any client can enqueue a `sync_source` item, but only the one in `sources.item_i
 
 import asyncio
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from sqlalchemy import select
 
-from runlane.bridge.events import EVENT_CATALOG
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import EVENT_CATALOG, envelope
+from runlane.bridge.events.payloads.inventory import TargetWithheld
 from runlane.clients.egress_policy import EgressPolicy
 from runlane.clients.ssrf_guard import open_client
+from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.core.errors import Invalid, Refused
 from runlane.core.offload import run_in_thread
@@ -25,6 +29,7 @@ from runlane.db.containment import containing_sql
 from runlane.db.tables import sources, targets
 from runlane.inventory.merging.origins import Listing, record_listing
 from runlane.inventory.merging.planner_statistics import analyze_outgrown_tables
+from runlane.inventory.protection import PolicyLifted
 from runlane.inventory.sources import aws, marks, providers, service
 from runlane.inventory.sources.handlers import SYNC
 from runlane.inventory.sources.model import (
@@ -171,20 +176,21 @@ async def _store(conn: Connection, source: Source, inventory: Inventory) -> None
             values = hosts.setdefault(record.name, {})
             if record.type not in (HOST, ADDRESS):
                 values.setdefault(record.type, []).append(record.value)
-    if source.create_targets:
-        await _create_targets(conn, source, inventory)
+    withheld = await _create_targets(conn, source, inventory) if source.create_targets else None
     listing = Listing(source.id, source.name, hosts, is_complete, source.network_id)
     result = await record_listing(conn, source.workspace_id, listing)
     await _store_records(conn, source, inventory, set(result.outside))
     if source.kind is SourceKind.AWS_ADDRESSES:
         await conn.execute(_SWITCH_ADDRESSES, source.workspace_id, str(source.id))
-    skipped = inventory.skipped
+    warnings = [withheld] if withheld else []
+    if skipped := inventory.skipped:
+        warnings.append(f"Skipped {len(skipped)} invalid names, such as {skipped[0]}.")
     await service.end_sync(
         conn,
         source,
         EVENT_CATALOG.integration.sync.completed if is_complete else EVENT_CATALOG.integration.sync.failed,
         error=None if is_complete else _describe_partial_sync(inventory.unreadable),
-        warning=f"Skipped {len(skipped)} invalid names, such as {skipped[0]}." if skipped else None,
+        warning=" ".join(warnings) or None,
         synced_at=query.clock_timestamp() if is_complete else source.synced_at,
         hosts=len(hosts),
         outside=len(result.outside),
@@ -216,10 +222,11 @@ def _describe_partial_sync(unreadable: list[str]) -> str:
     )
 
 
-async def _create_targets(conn: Connection, source: Source, inventory: Inventory) -> None:
+async def _create_targets(conn: Connection, source: Source, inventory: Inventory) -> str | None:
     """Create a target for each listed zone, or host outside one, that no target contains.
 
-    A target that a user deleted stays deleted, and an address that may not be scanned is left out.
+    A target that a user deleted stays deleted, and an address that may not be scanned is left out. So is a
+    target that would take a host out of a policy, in which case a warning is returned.
     """
     workspace_id, network = source.workspace_id, str(source.network_id) if source.network_id else None
     await lock_for_addition(conn, workspace_id)
@@ -228,14 +235,45 @@ async def _create_targets(conn: Connection, source: Source, inventory: Inventory
     earlier = select(targets.c.value).filter_by(workspace_id=workspace_id, network_id=source.network_id)
     values -= set(await query.fetch_values(conn, earlier))
     values -= (await find_host_targets(conn, workspace_id, source.network_id, values)).keys()
-    space, lines = await get_address_space(conn, workspace_id, network), []
+    space, lines = await get_address_space(conn, workspace_id, network), {}
     for value in sorted(values):
         with suppress(Invalid):
             target = parse_target(value, space.cidrs, is_bound=space.is_bound)
-            lines.append(f"{target.value},source:{source.name}")
+            lines[target.value] = f"{target.value},source:{source.name}"
     if len(lines) > MAX_LINES:
         raise fail(
             f"The sync would create {len(lines):,} targets; the limit is {MAX_LINES:,}. Create targets for "
             "the domains or ranges that contain them first."
         )
-    await import_targets(conn, workspace_id, ImportRequest("\n".join(lines), FileFormat.CSV, network))
+
+    async def create(chosen: Iterable[str]) -> None:
+        request = ImportRequest("\n".join(chosen), FileFormat.CSV, network)
+        await import_targets(conn, workspace_id, request, AuditContext())
+
+    try:
+        async with conn.transaction():
+            await create(lines.values())
+    except PolicyLifted as refusal:
+        await create(line for value, line in lines.items() if value not in refusal.new_targets)
+        return await _report_withheld(conn, source, refusal)
+    return None
+
+
+async def _report_withheld(conn: Connection, source: Source, refusal: PolicyLifted) -> str:
+    """Return the warning about targets that a sync left out, and emit it unless the last sync had it too."""
+    first, *others = sorted(refusal.new_targets)
+    more = f" and {len(others):,} more" if others else ""
+    warning = (
+        f"Did not create the target {first}{more}, because that would take {refusal.summary}. To allow it, "
+        "create the target with the permission 'policies:write'."
+    )
+    if warning not in (source.warning or ""):
+        event = envelope(
+            EVENT_CATALOG.target.withheld,
+            TargetWithheld(source_id=source.id, name=source.name, value=first, description=warning),
+            workspace_id=source.workspace_id,
+            subject=names.source_subject(source.id),
+            ordinal=str(source.item_id),
+        )
+        await outbox.insert(conn, [event])
+    return warning

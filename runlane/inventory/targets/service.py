@@ -23,14 +23,13 @@ from runlane.core.offload import run_in_thread
 from runlane.core.read_models import described, read_model
 from runlane.db import containment, locks, query
 from runlane.db.connection import Connection, Record
-from runlane.db.containment import contained_sql, containing_sql
 from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import assets, targets
-from runlane.inventory import trigger_queue
+from runlane.inventory import protection, trigger_queue
 from runlane.inventory.findings.locations import release_hosts
 from runlane.inventory.projects.membership import reevaluate_hosts
-from runlane.inventory.scopes import ListScope, Scope, require_unprotected, resolve_list_scope, resolve_scope
+from runlane.inventory.scopes import ListScope, Scope, resolve_list_scope, resolve_scope
 from runlane.inventory.targets import overlaps
 from runlane.inventory.targets.networks import get_address_space, pin_network
 from runlane.inventory.targets.selection import has_host_in, targets_in
@@ -109,7 +108,7 @@ def select_targets(workspace_id: UUID) -> Statement:
 
 
 async def create_target(
-    conn: Connection, workspace_id: UUID, value: str, network: str | None = None, actor: Actor | None = None
+    conn: Connection, workspace_id: UUID, value: str, network: str | None, audit: AuditContext
 ) -> Target:
     """Create a scan target from a domain, IP address or CIDR range, after normalizing the value.
 
@@ -119,6 +118,7 @@ async def create_target(
         Invalid: `target.*`, the value is malformed or may not be scanned in that network.
         NotFound: `network.not_found`.
         Conflict: `target.duplicate`.
+        PolicyLifted: A policy covered some of its hosts before their target was deleted, and no longer does.
     """
     space = await get_address_space(conn, workspace_id, network)
     try:
@@ -135,7 +135,8 @@ async def create_target(
     if not rows:
         detail = f"Target '{parsed.value}' already exists."
         raise Conflict(detail, code="target.duplicate", fields={"value": detail})
-    await _emit_created(conn, workspace_id, space.network_id, rows, actor)
+    await protection.check_new_targets(conn, workspace_id, [rows[0]["id"]], audit)
+    await _emit_created(conn, workspace_id, space.network_id, rows, audit.actor)
     return query.to_row(rows[0], Target)
 
 
@@ -223,13 +224,14 @@ RETURNING id, kind, value, network_id, tags, created_at, old.id IS NULL AS is_ne
 
 
 async def import_targets(
-    conn: Connection, workspace_id: UUID, request: ImportRequest, actor: Actor | None = None
+    conn: Connection, workspace_id: UUID, request: ImportRequest, audit: AuditContext
 ) -> TargetsImported:
     """Import the targets listed in a file. If a line is invalid, nothing is imported. Idempotent.
 
     Raises:
         Invalid: `targets.too_many`.
         NotFound: `network.not_found`.
+        PolicyLifted: As for `create_target`.
     """
     space = await get_address_space(conn, workspace_id, request.network)
     # Parsing a large file would block the event loop.
@@ -248,24 +250,27 @@ async def import_targets(
         space.network_id,
     )
     added = [row for row in rows if row["is_new"]]
-    await _emit_created(conn, workspace_id, space.network_id, added, actor)
+    await protection.check_new_targets(conn, workspace_id, [row["id"] for row in added], audit)
+    await _emit_created(conn, workspace_id, space.network_id, added, audit.actor)
     created = [query.to_row(row, Target) for row in added]
     return TargetsImported(len(added), len(file.targets) - len(added), len(rows) - len(added), (), created)
 
 
 async def create_imported_targets(
-    conn: Connection, workspace_id: UUID, network_id: UUID | None, hosts: Collection[str], actor: Actor | None
+    conn: Connection, workspace_id: UUID, network_id: UUID | None, hosts: Collection[str], audit: AuditContext
 ) -> int:
     """Create a target for each normalized host from an imported scan file, and return how many are new.
 
     The targets get the tag `imported` and trigger no automatic scans. This function does not check whether
-    their addresses may be scanned; workers check that before each scan.
+    their addresses may be scanned; workers check that before each scan. It raises `PolicyLifted` as
+    `create_target` does.
     """
     kinds = [TargetKind.DOMAIN if parse_address(host) is None else TargetKind.IP for host in hosts]
     rows = await conn.fetch(_UPSERT, workspace_id, kinds, list(hosts), ["imported"] * len(hosts), network_id)
     added = [row for row in rows if row["is_new"]]
+    await protection.check_new_targets(conn, workspace_id, [row["id"] for row in added], audit)
     events = await run_in_thread(
-        workspace_id, lambda: _created_events(workspace_id, network_id, added, actor)
+        workspace_id, lambda: _created_events(workspace_id, network_id, added, audit.actor)
     )
     await outbox.insert(conn, events)
     return len(added)
@@ -297,6 +302,7 @@ async def update_tags(conn: Connection, workspace_id: UUID, request: TagUpdate, 
     Raises:
         Invalid: `targets.tags` for an invalid tag or too many tags; `targets.none` for an empty request.
         NotFound: The scope has an unknown name.
+        PolicyLifted: A policy would no longer cover a host.
     """
     add, remove = list(check_tags(request.add)), list(check_tags(request.remove))
     if not (add or remove) or not request.scope:
@@ -304,10 +310,12 @@ async def update_tags(conn: Connection, workspace_id: UUID, request: TagUpdate, 
         raise Invalid(detail, code="targets.none", fields={"add": detail})
     scope = await resolve_scope(conn, workspace_id, request.scope, discovered=True)
     ids = await query.fetch_values(conn, select_targets(workspace_id).where(targets_in(workspace_id, scope)))
-    [(changed, max_tags)] = await conn.fetch(_UPDATE_TAGS, workspace_id, {"add": add, "remove": remove}, ids)
-    if max_tags > MAX_TAGS:
-        detail = f"A target would have {max_tags} tags, but the limit is {MAX_TAGS}. Remove some first."
-        raise Invalid(detail, code="targets.tags", fields={"add": detail})
+    async with protection.guard(conn, workspace_id, protection.Change(target_ids=ids, tags=remove), audit):
+        tags = {"add": add, "remove": remove}
+        [(changed, max_tags)] = await conn.fetch(_UPDATE_TAGS, workspace_id, tags, ids)
+        if max_tags > MAX_TAGS:
+            detail = f"A target would have {max_tags} tags, but the limit is {MAX_TAGS}. Remove some first."
+            raise Invalid(detail, code="targets.tags", fields={"add": detail})
     if changed:
         await reevaluate_hosts(conn, workspace_id, target_ids=ids)
         value = " ".join([*(f"+{tag}" for tag in add), *(f"-{tag}" for tag in remove)])
@@ -325,45 +333,36 @@ ORDER BY h.id
 """
 
 
-_OVERLAPS_ANOTHER: Final = f"""
-SELECT EXISTS (SELECT FROM {containing_sql("t")} o WHERE o.id <> t.id)
-    OR EXISTS (SELECT FROM {contained_sql("t", "targets")} o WHERE o.id <> t.id)
-FROM targets t WHERE t.id = $1
-"""  # noqa: S608
-
-
-async def delete_target(
-    conn: Connection, workspace_id: UUID, target_id: UUID, actor: Actor | None = None
-) -> Target:
+async def delete_target(conn: Connection, workspace_id: UUID, target_id: UUID, audit: AuditContext) -> Target:
     """Mark a target as deleted, which hides its inventory and removes it from future runs.
 
     Assets that another target contains stay visible, with their findings.
 
     Raises:
         NotFound: `target.not_found`.
-        Conflict: `target.busy`, an unfinished run includes the target. `target.in_use`, a policy names it and
-            another target would go on scanning its hosts.
+        Conflict: `target.busy`, an unfinished run includes the target.
+        PolicyLifted: A policy would no longer cover a host that another target goes on scanning.
     """
     await overlaps.lock_for_removal(conn, workspace_id)
-    await locks.lock_inventory(conn, [target_id])
-    await lock_idle_target(conn, workspace_id, target_id)
-    target = await get_target(conn, workspace_id, target_id)
-    if await conn.fetchval(_OVERLAPS_ANOTHER, target_id):
-        await require_unprotected(conn, workspace_id, "target", target_id)
-    if await overlaps.hand_over_assets(conn, workspace_id, target_id):
-        # Events that are still on their way name this target, which will no longer overlap any other.
-        await overlaps.request_recount(conn, [(workspace_id, target_id)])
-    await release_hosts(conn, workspace_id, target_id)
-    hide = update(assets).filter_by(workspace_id=workspace_id, target_id=target_id)
-    await query.execute(conn, hide.values(deleted_at=query.clock_timestamp()))
-    mark = update(targets).filter_by(workspace_id=workspace_id, id=target_id)
-    await query.execute(conn, mark.values(deleted_at=query.clock_timestamp()))
+    change = protection.Change(target_ids=[target_id], is_deletion=True)
+    async with protection.guard(conn, workspace_id, change, audit):
+        await locks.lock_inventory(conn, [target_id])
+        await lock_idle_target(conn, workspace_id, target_id)
+        target = await get_target(conn, workspace_id, target_id)
+        if await overlaps.hand_over_assets(conn, workspace_id, target_id):
+            # Events that are still on their way name this target, which will no longer overlap any other.
+            await overlaps.request_recount(conn, [(workspace_id, target_id)])
+        await release_hosts(conn, workspace_id, target_id)
+        hide = update(assets).filter_by(workspace_id=workspace_id, target_id=target_id)
+        await query.execute(conn, hide.values(deleted_at=query.clock_timestamp()))
+        mark = update(targets).filter_by(workspace_id=workspace_id, id=target_id)
+        await query.execute(conn, mark.values(deleted_at=query.clock_timestamp()))
     event = envelope(
         EVENT_CATALOG.target.deleted,
         TargetDeleted(target_id=target_id, kind=target.kind, value=target.value),
         workspace_id=workspace_id,
         subject=names.target_subject(target_id),
-        actor=actor,
+        actor=audit.actor,
     )
     await outbox.insert(conn, [event])
     return target

@@ -22,6 +22,7 @@ from sqlalchemy import func, select
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import Actor
 from runlane.core import names
 from runlane.core.addresses import is_allowed, parse_address
@@ -77,6 +78,8 @@ class ScanImport:
     create_targets: bool = True
     is_strict: bool = False
     """Whether a host without a target is an error, instead of a rejected record."""
+    may_lift_policies: bool = False
+    """Whether the actor has the permission `policies:write`."""
 
     @property
     def tool_id(self) -> str:
@@ -241,7 +244,8 @@ async def _assign_targets(
         return entries, target_ids, 0
     values = await run_in_thread(request.workspace_id, lambda: outermost_hosts(missing, request.file.domains))
     _check_size(len(values))
-    created = await create_imported_targets(conn, *args, values, request.actor)
+    audit = AuditContext(request.actor, request.created_by, may_lift_policies=request.may_lift_policies)
+    created = await create_imported_targets(conn, *args, values, audit)
     return entries, target_ids | await find_host_targets(conn, *args, missing), created
 
 

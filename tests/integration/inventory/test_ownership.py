@@ -247,8 +247,9 @@ async def test_project_follows_a_host_tag_and_its_exclusion_does_not_wait(site: 
     assert [row["value"] for row in await site.items("hosts", project="pci")] == ["app.lab.test"]
 
 
-async def test_host_cannot_be_deleted_while_its_tag_protects_it(site: Site) -> None:
+async def test_host_cannot_be_deleted_while_its_tag_protects_it(site: Site, api: ApiHarness) -> None:
     await site.post("hosts/tags", scope={"hosts": ["app.lab.test"]}, add=["medical"])
     await site.post("exclusions", scope={"tags": ["medical"]})
 
-    assert_problem(await site.http.delete(f"/v1/hosts/{site.merges.asset_id}"), 409, "host.in_use")
+    async with api.caller_in(site.merges.workspace_id, ["inventory:write"], "editor") as editor:
+        assert_problem(await editor.http.delete(f"/v1/hosts/{site.merges.asset_id}"), 403, "policy.lifted")

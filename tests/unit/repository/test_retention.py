@@ -71,6 +71,7 @@ KEPT_BECAUSE = {
     "A thin run is still found by its key. Thinning removes its input from this text.": "run_search_texts",
     "A worker of a forgotten release would deploy it again.": "workspace_releases release_tasks",
     "A stopping process deletes its row, and an operator that of a lost one.": "process_heartbeats",
+    "They protect a deleted target's hosts until a new target contains them.": "former_coverage",
     "A trigger deletes them when their step ends.": "step_hosts",
     "A message key that is accepted again must give new idempotency keys.": "message_counts",
     "They have one row for each upgrade.": "upgrades",

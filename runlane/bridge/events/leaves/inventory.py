@@ -41,6 +41,13 @@ class TargetEvents(Branch):
         "runlane.inventory.targets.service",
         outbound=True,
     )
+    withheld: Final = transient(
+        "target.withheld",
+        inventory.TargetWithheld,
+        Severity.MEDIUM,
+        "runlane.inventory.sources.sync",
+        outbound=True,
+    )
     scan: Final = _TargetScan()
 
 

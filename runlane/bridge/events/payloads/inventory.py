@@ -193,6 +193,18 @@ class TargetCreated(Payload):
     network_id: UUID | None
 
 
+class TargetWithheld(Payload):
+    """The source `name` did not create a target, because that would take a host out of a policy.
+
+    `value` is the first such target. `description` names the policy, and says how to allow the target.
+    """
+
+    source_id: UUID
+    name: Text
+    value: Text
+    description: Text
+
+
 class AssetDiscovered(AssetPayload):
     """A new asset, such as a subdomain, was added to the inventory."""
 

@@ -116,7 +116,8 @@ async def test_deletion_cannot_lift_a_policy(api: ApiHarness, caller: Caller, po
     policy_id = await restrict(caller, policy, {"projects": ["p"], "targets": [inner, alone]})
 
     assert_problem(await caller.http.delete(f"/v1/projects/{project}"), 409, "project.in_use")
-    assert_problem(await caller.http.delete(f"/v1/targets/{inner}"), 409, "target.in_use")
+    async with api.caller_in(caller.workspace_id, ["targets:write"], "editor") as editor:
+        assert_problem(await editor.http.delete(f"/v1/targets/{inner}"), 403, "policy.lifted")
     for path in (f"targets/{alone}", f"{policy}/{policy_id}", f"projects/{project}", f"targets/{inner}"):
         await send(caller, path, None, "DELETE")
 
