@@ -67,6 +67,8 @@ class Change:
 class _Place(NamedTuple):
     network_id: UUID | None
     value: str
+    is_by_results: bool = False
+    """Whether scan results are the reason for which the policy covers it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,20 +132,21 @@ WITH chosen AS MATERIALIZED (
   WHERE a.workspace_id = $workspace_id AND a.deleted_at IS NULL
   UNION ALL SELECT a.* FROM chosen t, {contained_sql("t")} a WHERE $is_deletion
 )
-SELECT t.network_id, {_TARGET_PLACE}, t.tags, ARRAY[t.id::text] AS ids FROM chosen t
-UNION ALL SELECT network_id, value, tags, '{{}}' FROM hosts WHERE tags && $tags::text[]
-UNION ALL SELECT a.network_id, a.value, '{{}}', ARRAY[m.project_id::text]
+SELECT t.network_id, {_TARGET_PLACE}, t.tags, ARRAY[t.id::text] AS ids, false FROM chosen t
+UNION ALL SELECT network_id, value, tags, '{{}}', false FROM hosts WHERE tags && $tags::text[]
+UNION ALL SELECT a.network_id, a.value, '{{}}', ARRAY[m.project_id::text], true
 FROM hosts a, {lookup_sql("project_assets", "workspace_id = a.workspace_id AND asset_id = a.id")} m
 WHERE cardinality($project_ids::uuid[]) > 0 AND m.project_id = ANY ($project_ids)
 """
 
 _SELECTED_BY_RULES: Final = f"""
-SELECT t.network_id, {_TARGET_PLACE} FROM targets t
+SELECT t.network_id, {_TARGET_PLACE}, false FROM targets t
 WHERE t.workspace_id = $workspace_id AND t.deleted_at IS NULL
   AND (t.id = ANY ($target_ids::uuid[]) OR t.tags && $tags::text[])
-UNION ALL SELECT network_id, value FROM assets
+UNION ALL SELECT network_id, value, false FROM assets
 WHERE workspace_id = $workspace_id AND deleted_at IS NULL AND tags <> '{{}}' AND tags && $tags
-UNION ALL SELECT a.network_id, a.value FROM project_assets m, {lookup_sql("assets", "id = m.asset_id")} a
+UNION ALL SELECT a.network_id, a.value, true
+FROM project_assets m, {lookup_sql("assets", "id = m.asset_id")} a
 WHERE m.workspace_id = $workspace_id AND m.project_id = $members_of::uuid AND a.deleted_at IS NULL
 """
 
@@ -357,11 +360,11 @@ async def _find_places_of_rows(
         project_ids=list(project_ids),
     )
     places: dict[UUID, set[_Place]] = defaultdict(set)
-    for network_id, value, tags, ids in rows:
+    for network_id, value, tags, ids, is_by_results in rows:
         for selecting in (*(by_tag.get(tag, ()) for tag in tags), *(by_id.get(key, ()) for key in ids)):
             for policy in selecting:
                 if policy.network_id in (None, network_id):
-                    places[policy.id].add(_Place(network_id, value))
+                    places[policy.id].add(_Place(network_id, value, is_by_results))
     return places
 
 
@@ -428,16 +431,25 @@ async def _find_lifted_host(
     conn: Connection, workspace_id: UUID, policy: _Policy, places: Collection[_Place]
 ) -> str | None:
     """Return a scannable part of `places` that the policy does not cover, if there is one."""
-    params = {"workspace_id": workspace_id, "scope": policy.expand_scope(), "project_ids": list(policy.rules)}
-    for arrays in _to_chunks(places):
-        if host := await query.fetch_value(conn, _FIND_LIFTED, **params, **arrays):
-            return str(host)
+    params = {"workspace_id": workspace_id, "scope": policy.expand_scope()}
+    # A finding does not make up for a tag or a rule, because the actor could add one and later dismiss it.
+    without_severity = [
+        key
+        for key, rules in policy.rules.items()
+        if all(rule.kind is not RuleKind.SEVERITY for rule in rules)
+    ]
+    for is_by_results, project_ids in ((False, without_severity), (True, list(policy.rules))):
+        for arrays in _to_chunks([place for place in places if place.is_by_results == is_by_results]):
+            if host := await query.fetch_value(
+                conn, _FIND_LIFTED, project_ids=project_ids, **params, **arrays
+            ):
+                return str(host)
     return None
 
 
 def _to_chunks(places: Collection[_Place]) -> Iterator[dict[str, Sequence[object]]]:
     for chunk in batched(sorted(places, key=lambda place: place.value), CHUNK_SIZE, strict=False):
-        yield query.arrays(chunk, "network_ids", "values")
+        yield query.arrays((place[:2] for place in chunk), "network_ids", "values")
 
 
 async def _authorize(

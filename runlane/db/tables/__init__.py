@@ -59,6 +59,7 @@ from runlane.db.tables.inventory import (
     assets,
     finding_activity,
     finding_locations,
+    former_coverage,
     host_marks,
     http_responses,
     pending_evidence,
@@ -102,7 +103,6 @@ from runlane.db.tables.outbound import (
 from runlane.db.tables.policies import (
     blackout_windows,
     exclusions,
-    former_coverage,
     pauses,
     rate_shares,
     rate_waiters,

@@ -531,3 +531,17 @@ silent_targets = table(
     tenant_fk("target_id", "targets", ondelete="CASCADE"),
     index("silent_targets_target", "workspace_id, target_id, is_current"),
 )
+
+# A host, `*.DOMAIN` or range that left a policy while no target contained it.
+former_coverage = table(
+    "former_coverage",
+    uuid_pk(),
+    workspace_id(),
+    required("policy_id", sa.Uuid),  # An exclusion, blackout window, pause or rate limit.
+    nullable("network_id", sa.Uuid),
+    required("value", sa.Text),
+    nullable("path", sa.Text(collation="C")),  # NULL for a range.
+    unique("workspace_id", "policy_id", "network_id", "value", nulls_equal=True),
+    tenant_fk("network_id", "internal_networks", ondelete="CASCADE"),
+    index("former_coverage_path", "workspace_id, path"),
+)

@@ -1,7 +1,10 @@
 """Taking a scannable host out of a policy needs `policies:write`, by whatever route."""
 
 import asyncio
+import os
 import shlex
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +27,7 @@ from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.console.client import ConsoleClient, signed_in, text_of
 from tests.support.console.seed import run_lanes
+from tests.support.registry.importer import Importer
 from tests.support.registry.policy_claims import claim_all_hosts
 from tests.support.sources import SourceHarness
 from tests.support.waiting import until
@@ -194,9 +198,9 @@ COMMANDS = [
     "project update plant --rule port=80",
     "target create old.test",
     "target import targets.csv",
-    "scan old.test --no-wait",
-    "run import scan.jsonl",
 ]
+WAITING_COMMANDS = ["scan old.test", "run import scan.jsonl"]
+"""Once permitted, these wait for their run, which would need workers."""
 OTHER_WRITES = {
     "They remove nothing.": """POST /v1/projects, /projects/new, POST /v1/related-domains/reject,
         /related-domains/reject""",
@@ -240,7 +244,21 @@ class Scene:
     async def run(self, terminal: Terminal, command: str) -> tuple[bool, str]:
         (terminal.cwd / "targets.csv").write_text("old.test\n")
         (terminal.cwd / "scan.jsonl").write_bytes(SCAN_FILE)
-        result = await terminal.run(*shlex.split(command.format(**self.ids)))
+        arguments = shlex.split(command.format(**self.ids))
+        if arguments[0] == "scan":  # It handles signals, which only a main thread may.
+            env = os.environ | {"RUNLANE_API_URL": terminal.url, "RUNLANE_API_KEY": terminal.key}
+            process = await asyncio.to_thread(
+                subprocess.run,
+                [sys.executable, "-m", "runlane.cli", *arguments],
+                capture_output=True,
+                text=True,
+                cwd=terminal.cwd,
+                env=env,
+                timeout=60,
+                check=False,
+            )
+            return process.returncode == 0, process.stderr
+        result = await terminal.run(*arguments)
         return result.code == 0, result.err
 
 
@@ -286,7 +304,7 @@ async def test_no_route_command_or_action_lifts_a_policy_without_the_permission(
         terminal = Terminal(url, editor.key, tmp_path, api.settings)
         outcomes = {each: await scene.request(editor, each) for each in REQUESTS}
         outcomes |= {each: await scene.submit(console, each) for each in ACTIONS}
-        outcomes |= {each: await scene.run(terminal, each) for each in COMMANDS}
+        outcomes |= {each: await scene.run(terminal, each) for each in (*COMMANDS, *WAITING_COMMANDS)}
 
     for way, (is_done, text) in outcomes.items():
         assert not is_done, way
@@ -298,10 +316,7 @@ async def test_no_route_command_or_action_lifts_a_policy_without_the_permission(
     assert await estate.list_scanned() == {"a.test"}
 
 
-# `run import` waits for its run, and so would need a worker.
-@pytest.mark.parametrize(
-    "way", [*REQUESTS, *ACTIONS, *(each for each in COMMANDS if "run import" not in each)]
-)
+@pytest.mark.parametrize("way", [*REQUESTS, *ACTIONS, *COMMANDS])
 async def test_administrator_may_lift_a_policy_and_is_told_which(
     scene: Scene, tmp_path: Path, way: str
 ) -> None:
@@ -417,6 +432,22 @@ async def test_tag_that_only_a_project_rule_uses_is_protected(estate: Estate) ->
 
     assert_refused(await estate.untag("hosts", "card", hosts=["pay.a.test"]), "pay.a.test")
     assert_lifts_nothing(await estate.untag("hosts", "card", hosts=["plc.a.test"]))
+
+
+async def test_finding_stands_in_for_another_severity_but_not_for_a_tag(estate: Estate) -> None:
+    await estate.add_targets("a.test")
+    finding = {"Title": "Weak", "Severity": "high", "Location": "pay.a.test"}
+    await Importer(estate.api, estate.admin).run(
+        f"{','.join(finding)}\n{','.join(finding.values())}\n".encode()
+    )
+    await estate.send("POST", "hosts/tags", {"scope": {"hosts": ["pay.a.test"]}, "add": ["fragile"]})
+    project = await estate.add_project("severity=high")
+    await estate.restrict(projects=["plant"])
+
+    assert_lifts_nothing(await estate.set_rules(project, "severity=low"))
+    assert_refused(await estate.set_rules(project, "severity=critical"), "pay.a.test")
+    assert_lifts_nothing(await estate.set_rules(project, "severity=low", "tag=fragile"))
+    assert_refused(await estate.untag("hosts", "fragile", hosts=["pay.a.test"]), "pay.a.test")
 
 
 async def test_deleted_host_would_come_back_without_its_scan_results(estate: Estate) -> None:
