@@ -60,6 +60,7 @@ from runlane.db.tables.inventory import (
     assets,
     finding_activity,
     finding_locations,
+    former_coverage,
     host_marks,
     http_responses,
     pending_evidence,
