@@ -171,11 +171,22 @@ def _is_data(declared: list[dict[str, Any]]) -> bool:
     return is_annotated and any(rule.get("type") in ("object", "array") for rule in declared)
 
 
+def _convert_argument(stored: Any, declared: list[dict[str, Any]]) -> Any:
+    # `*args` without an annotation is such an array, each member of which was tagged by itself.
+    if isinstance(stored, list) and any((x.get("items"), x.get("default")) == ({}, []) for x in declared):
+        return [convert_value(each) for each in stored]
+    return stored if _is_data(declared) else convert_value(stored)
+
+
 def parse(stored: str) -> Any:
     """Parse the text of a `jsonb`, which spells a large float out. No version stored so large an integer."""
     return json.loads(
         stored, parse_int=lambda digits: int(digits) if -(2**63) <= int(digits) < 2**63 else float(digits)
     )
+
+
+def _unwrap(stored: Any) -> Any:
+    return stored.get("value") if isinstance(stored, dict) and stored.get(_TAG) == "snapshot" else stored
 
 
 def convert_call(
@@ -188,10 +199,10 @@ def convert_call(
     given = {}
     for name, stored in payload.items():
         declared = _resolve(_find_fields(rules, name), models)
-        converted[name] = stored if _is_data(declared) else convert_value(stored)
-        is_wrapped = isinstance(converted[name], dict) and converted[name].get(_TAG) == "snapshot"
+        converted[name] = _convert_argument(stored, declared)
         if name not in defaults:
-            given[name] = converted[name].get("value") if is_wrapped else converted[name]
+            value = converted[name]
+            given[name] = list(map(_unwrap, value)) if isinstance(value, list) else _unwrap(value)
     in_order = _sort_sets(given, schemas, models)
     changed = {name: each for name, each in converted.items() if each != payload[name]}
     if not changed and in_order == given:

@@ -3,7 +3,7 @@
 from migrations.sql import execute
 
 revision = "former_coverage"
-down_revision = "secret_bindings"
+down_revision = "restores"
 
 TABLE = """
 CREATE TABLE former_coverage (

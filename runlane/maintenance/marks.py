@@ -24,9 +24,10 @@ from temporalio.client import (
 from temporalio.service import RPCError, RPCStatusCode
 
 from runlane.bridge.bus import stream
-from runlane.clients.storage import Storage, StorageConfig
-from runlane.clients.temporal import TemporalConfig, connect
+from runlane.clients.storage import Storage
+from runlane.clients.temporal import connect
 from runlane.core import names
+from runlane.core.config import StorageConfig, TemporalConfig
 from runlane.core.errors import Conflict
 from runlane.db import query
 from runlane.db.connection import Connection

@@ -167,3 +167,20 @@ def test_call_of_an_old_sdk_is_refused_unless_its_tags_are_annotated_data():
     assert raised.value.fields.keys() == {"amount", "day"}
     assert "upgrade that SDK" in raised.value.fields["amount"]
     assert json.loads(validate_payload(SPEC, STORED | {"amount": 1, "day": 2}))["notes"] == STORED["notes"]
+
+
+@task
+def add_up(*amounts) -> None: ...
+
+
+@pytest.mark.parametrize(("last", "is_same"), [(7, True), (8, False)])
+def test_variable_arguments_are_converted_one_by_one(last, is_same):
+    spec = add_up.kind.spec
+    amounts = [Decimal("1.50"), date(2030, 1, 1), 7]
+
+    changed, digest = convert_call(spec.name, {"amounts": add_tags(amounts)}, [], [spec.payload_schema])
+
+    assert list(map(restore_untyped, changed["amounts"])) == amounts
+    payload = add_up.kind.dump(add_up.kind.payload(amounts=(*amounts[:2], last)))
+    item = build_item(spec, validate_payload(spec, payload))
+    assert _has_same_arguments(item, {"arguments_hash": digest}) is is_same

@@ -475,9 +475,11 @@ def _describe_ended_fan_out(step: StepState) -> StatusLine:
 def _explain_skip(step: StepState, run: RunState) -> str:
     if step.undoes:
         return f"Not needed: {step.undoes} did not have to be compensated."
-    if step.condition is Condition.FAILURE:
-        return "Not needed: no earlier step failed."
     upstream = find_upstream({each.step_id: each.needs for each in run.steps}, step.step_id)
+    if step.condition is Condition.FAILURE:
+        if any(each.step_id in upstream and each.status is StepStatus.FAILED for each in run.steps):
+            return "Not needed: the steps that it handles never started."
+        return "Not needed: no earlier step failed."
     for status in (StepStatus.FAILED, StepStatus.CANCELLED, StepStatus.SKIPPED):
         for each in run.steps:
             if each.step_id in upstream and each.status is status:

@@ -12,6 +12,7 @@ from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP, RUN_KEYS
 from runlane.registry.jobs import child_jobs, task_jobs
 from runlane.registry.jobs.step_counts import counts_sql
@@ -164,14 +165,15 @@ async def load_runs(
 
 
 async def load_state(conn: Connection, run_id: UUID) -> RunState:
-    """Like `load_runs`, for one run. A run that does not exist has no steps."""
-    found = (await load_runs(conn, [run_id])).get(run_id)
-    return found.state if found else RunState([])
+    """Like `load_runs`, for one run. Raises `run.not_found`."""
+    return require_found((await load_runs(conn, [run_id])).get(run_id), "run", run_id).state
 
 
 async def load_steps(conn: Connection, run_id: UUID) -> list[Step]:
     """Return a run's step graph, in the order of its definition."""
-    return list((await load_state(conn, run_id)).steps)
+    """A run that does not exist has no steps."""
+    found = (await load_runs(conn, [run_id])).get(run_id)
+    return list(found.state.steps) if found else []
 
 
 async def lock_live_jobs(

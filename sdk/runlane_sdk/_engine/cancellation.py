@@ -173,7 +173,7 @@ def _measure_progress(run: StopState) -> _Progress:
             progress.started.add(step_id)
         if has_saga and step.is_admitted and not live.unstarted:
             progress.whole.add(step_id)
-        for child in run.children.get(step_id, ()):
+        for child in run.children[step_id] if step.is_child else ():
             _add_child(progress, step_id, child)
         if step.is_pivot and step_id in progress.started:
             progress.running_pivots.add(step_id)

@@ -32,4 +32,5 @@ def stop_state(steps: Sequence[Step], **fields: Any) -> StopState:
     """Build a run that has no live jobs and no children, unless `fields` has them."""
     """A running step has no live jobs, unless `live_jobs` says so."""
     live_jobs = {step.step_id: LiveJobs() for step in steps} | fields.pop("live_jobs", {})
-    return StopState(steps, live_jobs=live_jobs, **{"children": {}, **fields})
+    children = {step.step_id: [] for step in steps if step.is_child} | fields.pop("children", {})
+    return StopState(steps, live_jobs=live_jobs, children=children, **fields)

@@ -207,7 +207,6 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ),
     ("/keys/new", {"name": "reader", "permissions": "runs:read"}, "rl_"),
     ("/keys/{key_id}/rotate", {}, "rl_"),
-    ("/keys/{key_id}/mark-service", {}, "Key marked"),
     ("/keys/{key_id}/revoke", {}, "not in 24 h"),
     ("/account/sessions/{own_session_id}/end", {}, "Session ended"),
     ("/account/password", new_password(), "Password Set"),
@@ -225,6 +224,8 @@ NEED_CODES: Final = {
     "/members/{member_id:uuid}/reset-second-factor",
 }
 """Covered by `test_second_factors.py`."""
+NEED_TWO_ADMINISTRATORS: Final = {"/keys/{key_id:uuid}/mark-service"}
+"""Covered by `test_key_holders.py`."""
 NEED_RELEASES: Final = {
     "/runs/{run_id:uuid}/rerun-current",
     "/workflows/rollback",
@@ -273,7 +274,7 @@ async def test_every_action_takes_effect_as_the_member(
     covered = [find_route(fill_path(path, ids)) for path, _, _ in STEPS]
     assert {
         route.path for route in load_routes() if route.is_action and route not in covered
-    } == DOWNLOADS | UPLOADS | NEED_CODES | NEED_STEPS | NEED_RELEASES
+    } == DOWNLOADS | UPLOADS | NEED_CODES | NEED_STEPS | NEED_RELEASES | NEED_TWO_ADMINISTRATORS
 
 
 async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(

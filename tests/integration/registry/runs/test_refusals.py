@@ -43,6 +43,16 @@ async def test_refusal_skips_the_handlers_of_steps_that_never_started(shop):
     assert await complete_all(shop) == AFTER_REFUSAL
 
 
+async def test_skipped_handler_does_not_say_that_nothing_failed(server):
+    run_id = await start_gated(server)
+    await server.post(run_id, "steps/gate/refuse")
+    await complete_all(server)
+
+    texts = {step["step_id"]: step["status_text"] for step in (await server.get(run_id))["steps"]}
+
+    assert texts["roll_back"] == "Not needed: the steps that it handles never started."
+
+
 async def test_expiry_does_the_same_and_the_approver_is_told_beforehand(server):
     path = f"{await start_gated(server)}/steps/gate/approval"
     before = await server.flow.runs.get(path)
