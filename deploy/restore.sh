@@ -19,6 +19,9 @@ set -- "${arguments[@]}"
 folder=$(absolute "$1")
 (cd "$folder" && sha256sum --check --quiet SHA256SUMS) || fail "$folder is not a complete, intact backup."
 require_docker
+saved=$(tar -xzOf "$folder/config.tar.gz" .env | sed -nE 's/^RUNLANE_TAG=["'\'']?([0-9.]+).*/\1/p' | tail -n 1)
+printf '%s\n' "$saved" "$release" | sort --version-sort --check=quiet ||
+    fail "The backup is of Runlane $saved, but this folder has $release. Nothing was changed. Get that version's files."
 fetch_images "$images_from"
 
 # Nothing is replaced unless this image can read the dump.

@@ -222,7 +222,12 @@ async def _migrate(stack: Stack, settings: Settings, *, enable_noop: bool) -> No
     # In a process of its own, so that Alembic does not stay in the supervisor's memory.
     migration = ProcessSpec("migrate", python_argv("runlane.cli", "admin", "migrate"))
     apply = None if state.is_current else partial(stack.run_once, migration)
+    log_path = stack.log_path(migration.name)
+    logged = log_path.stat().st_size if log_path.exists() else 0
     await migrate_database(settings, apply, enable_noop=enable_noop)
+    if not (state.is_current or state.is_empty):  # Migrations say what they have changed for users.
+        for line in log_path.read_bytes()[logged:].decode(errors="replace").splitlines():
+            note(line)
     upgrade_backup.record_version(stack.folder)
 
 

@@ -167,6 +167,18 @@ async def test_secret_that_is_added_to_a_scheduled_definition_skips_the_firing(h
     assert (firing.run_id, firing.error_code) == (None, "secret.unbound")
 
 
+async def test_source_is_a_destination_of_its_own(harness, admin, analyst, settings):
+    source = {"name": "dns", "kind": "cloudflare", "secret": "shop"}
+    assert (await analyst.http.put("/v1/sources", json=source)).status_code == 403
+
+    (await admin.http.put("/v1/sources", json=source)).raise_for_status()
+
+    assert await list_destinations(admin) == ["source dns"]
+    assert_problem(await start(analyst, "mine.test"), 403, "secret.unbound")
+    await bind_as_the_migration_does(harness, settings)
+    assert await list_destinations(admin) == ["source dns"]
+
+
 async def test_preview_binds_nothing(admin):
     assert (await start(admin, "shop.test", path="/v1/runs?plan=true")).is_success
 

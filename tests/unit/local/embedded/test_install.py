@@ -221,6 +221,20 @@ def test_unreadable_backup_changes_nothing(clone: Path, scripts: list[str]) -> N
     assert task.read_text() == "new"
 
 
+@pytest.mark.parametrize(("tag", "is_refused"), [("99.0.0-g1.2", True), ("0.1.0-g1.2", False)])
+def test_backup_of_a_later_version_changes_nothing(clone: Path, tag: str, is_refused: bool) -> None:
+    task = prepare_restore(clone, "echo initial")
+    task.write_text("old")
+    (clone / ".env").write_text(f"RUNLANE_TAG={tag}\n")
+    run(clone, "tar", "-czf", "config.tar.gz", ".env", "deploy/tasks")
+    (clone / "SHA256SUMS").write_text(run(clone, "sha256sum", "config.tar.gz"))
+    task.write_text("new")
+
+    output = run(clone, "deploy/restore.sh", ".", "--replace")
+
+    assert ("is of Runlane 99.0.0" in output, task.read_text() == "new") == (is_refused, is_refused)
+
+
 def test_restore_saves_the_files_that_it_overwrites(clone: Path) -> None:
     task = prepare_restore(clone, "echo initial")
 
