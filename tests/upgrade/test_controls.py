@@ -15,7 +15,7 @@ from tests.upgrade.releases import RELEASES
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1200)]
 
-SETTINGS = {"RUNLANE_OUTBOUND_ALLOWED_NETWORKS": "127.0.0.0/8"}
+SETTINGS = {"RUNLANE_OUTBOUND_ALLOWED_NETWORKS": "127.0.0.0/8", "RUNLANE_WORK_APPS": ""}
 ISSUE_KEY = """
 UPDATE api_keys k SET issuers = ARRAY[m.id] FROM members m WHERE m.subject = 'admin' AND k.name = 'shop'
 """
