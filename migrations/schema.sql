@@ -2462,6 +2462,7 @@ GRANT SELECT(id) ON TABLE passwords TO runlane_api;
 GRANT SELECT(workspace_id) ON TABLE passwords TO runlane_api;
 GRANT SELECT(member_id) ON TABLE passwords TO runlane_api;
 GRANT SELECT(issuers) ON TABLE passwords TO runlane_api;
+GRANT SELECT(max_permissions) ON TABLE passwords TO runlane_api;
 
 -- pauses
 

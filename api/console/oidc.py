@@ -27,6 +27,8 @@ ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES25
 _ENTRA_PROOF: Final = "xms_edov"
 """Entra ID has no `email_verified`. This claim says that the owner of the email's domain is verified.
 
+It can be a Boolean or a text.
+
 Source: Microsoft's "Optional claims reference".
 """
 
@@ -80,7 +82,9 @@ def _has_verdict(claims: Mapping[str, object]) -> bool:
 
 
 def _is_verified(claims: Mapping[str, object]) -> bool:
-    return claims.get("email_verified", claims.get(_ENTRA_PROOF)) is True
+    if "email_verified" in claims:
+        return claims["email_verified"] is True
+    return claims.get(_ENTRA_PROOF) in (True, "1", "true")
 
 
 @asynccontextmanager

@@ -14,6 +14,7 @@ ALTER TABLE api_keys ADD COLUMN holder text;
 COMMENT ON COLUMN api_keys.holder IS 'The member who issued it, unless it is marked as a service''s key.';
 UPDATE api_keys k SET holder = m.subject FROM members m
 WHERE (m.workspace_id, m.id) = (k.workspace_id, k.issuers[1]);
+GRANT SELECT (max_permissions) ON passwords TO runlane_api;
 """
 
 AFFECTED_KEYS = """

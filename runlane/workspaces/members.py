@@ -515,14 +515,16 @@ async def _find_access(conn: Connection, workspace_id: UUID, member_ids: Collect
     """Return the best access that any of these members has."""
 
     def has_row(table: Table) -> query.Condition:
-        return members.c.id.in_(select(table.c.member_id).filter_by(workspace_id=workspace_id))
+        is_valid = func.coalesce(permission_groups.c.permissions.contained_by(table.c.max_permissions), True)
+        own = select(table.c.member_id).filter_by(workspace_id=workspace_id, member_id=members.c.id)
+        return own.where(is_valid).correlate_except(table).exists()
 
     is_chosen = (members.c.workspace_id == workspace_id, query.any_of(members.c.id, member_ids))
     for access, condition in (
         (_Access.LASTING, members.c.oidc_subject.is_not(None) | has_row(passwords)),
         (_Access.SESSION, has_row(sessions)),
     ):
-        if await query.exists(conn, members, *is_chosen, condition):
+        if await query.exists(conn, members.join(permission_groups), *is_chosen, condition):
             return access
     return _Access.NONE
 

@@ -148,6 +148,30 @@ async def test_change_that_would_lock_out_every_administrator_is_refused(
     assert RAY in await sign_in(api, name=RAY)
 
 
+async def test_promotion_that_would_end_the_only_password_is_refused(api: ApiHarness, caller: Caller) -> None:
+    few = ["workspace:admin", "runs:read"]
+    await caller.http.put("/v1/permission-groups", json={"name": "few", "permissions": few})
+    async with api.caller_in(caller.workspace_id, few, "hr") as hr:
+        await use_link(
+            api, (await hr.http.post("/v1/members", json={"email": EVE, "group": "few"})).json()["url"]
+        )
+    path = f"/v1{await path_of(api, EVE)}/group"
+
+    assert_problem(await caller.http.put(path, json={"group": "admins"}), 409, "member.last_administrator")
+
+    assert EVE in await sign_in(api, name=EVE)
+
+
+async def test_administrator_with_single_sign_on_needs_no_password(
+    api: ApiHarness, caller: Caller, eve: ConsoleClient
+) -> None:
+    await api.pool.execute(
+        "UPDATE members SET oidc_issuer = 'idp', oidc_subject = 'r' WHERE subject = $1", RAY
+    )
+
+    assert (await caller.http.delete(f"/v1{await path_of(api, EVE)}")).is_success
+
+
 async def test_administrator_with_fewer_permissions_keeps_only_the_keys_within_them(
     api: ApiHarness, caller: Caller, eve: ConsoleClient
 ) -> None:

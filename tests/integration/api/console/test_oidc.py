@@ -221,7 +221,9 @@ async def test_forged_tokens_are_refused(api: ApiHarness, caller: Caller, provid
     ("claims", "is_accepted"),
     [
         ({"xms_edov": True}, True),
+        ({"xms_edov": "1"}, True),
         ({"xms_edov": False}, False),
+        ({"xms_edov": "0"}, False),
         ({}, False),
         ({"xms_edov": True, "email": None}, False),
         ({"xms_edov": True, "email_verified": False}, False),

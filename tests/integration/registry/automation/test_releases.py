@@ -358,6 +358,15 @@ async def test_moved_application_without_a_name_keeps_its_workflows(api: ApiHarn
     assert await apply(api, old.renew, old.stop, replace(load("new"), application="store").renew) == ["new"]
 
 
+async def test_application_with_other_modules_takes_nothing_from_an_unnamed_one(
+    api: ApiHarness, caller: Caller
+) -> None:
+    old = replace(load("old"), is_unnamed=True)
+    other = replace(worker("new", billing=build("report", "new")), application="store")
+
+    assert await apply(api, old.renew, old.stop, other.renew) == ["old"]
+
+
 @pytest.mark.checks_route_event("POST /v1/releases/hand-over")
 async def test_workflow_of_a_named_application_moves_only_by_a_hand_over(
     api: ApiHarness, caller: Caller

@@ -179,6 +179,15 @@ async def test_source_is_a_destination_of_its_own(harness, admin, analyst, setti
     assert await list_destinations(admin) == ["source dns"]
 
 
+async def test_resolver_of_another_step_counts(admin, analyst):
+    await start(admin, "shop.test")
+    definition = define(LOGIN)
+    definition["jobs"]["ports"]["config"] = {"resolver": "192.0.2.1:53"}
+
+    body = {"definition": definition, "scope": {"targets": ["shop.test"]}}
+    assert_problem(await analyst.http.post("/v1/runs", json=body), 403, "secret.unbound")
+
+
 async def test_preview_binds_nothing(admin):
     assert (await start(admin, "shop.test", path="/v1/runs?plan=true")).is_success
 
