@@ -48,6 +48,15 @@ FROM schedules s LEFT JOIN workflow_definitions d ON d.workspace_id = s.workspac
 WHERE s.deleted_at IS NULL AND jsonb_path_exists(jsonb_build_array(s.run, d.body), '$.**.secret_ref')
 """
 BIND = "INSERT INTO secret_bindings VALUES (:workspace_id, :secret, :destination) ON CONFLICT DO NOTHING"
+BIND_NETWORKS = """
+INSERT INTO secret_bindings
+SELECT DISTINCT b.workspace_id, b.secret, b.destination || ' in ' || n.name
+FROM secret_bindings b JOIN targets t ON t.workspace_id = b.workspace_id AND t.deleted_at IS NULL
+JOIN internal_networks n ON n.id = t.network_id, LATERAL substr(b.destination, 6) AS host
+WHERE b.destination ^@ 'host ' AND CASE t.kind
+  WHEN 'domain' THEN right('.' || host, length(t.value) + 1) = '.' || t.value
+  ELSE runlane_is_in_network(host, t.value) END
+"""
 BOUND = """
 SELECT w.name, secret, string_agg(destination, ', ' ORDER BY destination)
 FROM secret_bindings b JOIN workspaces w ON w.id = b.workspace_id GROUP BY 1, 2 ORDER BY 1, 2
@@ -81,6 +90,7 @@ def bind_existing_uses(conn: Connection) -> None:
     if uses:
         columns = ("workspace_id", "secret", "destination")
         conn.execute(text(BIND), [dict(zip(columns, use, strict=True)) for use in uses])
+        conn.execute(text(BIND_NETWORKS))
 
 
 def _list_steps(definition: object, overrides: Mapping[str, dict[str, Any]]) -> list[Step]:

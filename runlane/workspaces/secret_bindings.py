@@ -8,15 +8,17 @@ from collections.abc import Collection
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, func, select
+from sqlalchemy import ARRAY, ColumnElement, Text, and_, case, func, literal, select
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Forbidden
+from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.tables import secret_bindings
+from runlane.db.tables import internal_networks, secret_bindings, targets
 
 _MAX_SHOWN: Final = 5
+_HOST: Final = "host "
 
 _UNBOUND: Final = """
 SELECT * FROM unnest($2::text[], $3::text[]) AS wanted (secret, destination)
@@ -36,6 +38,32 @@ class SecretUse(NamedTuple):
     secret: str
     destination: str
     """A kind and a name, such as `host shop.example.com` or `provider shodan`."""
+
+
+async def list_network_uses(
+    conn: Connection, workspace_id: UUID, uses: Collection[SecretUse], is_scanned: query.Condition
+) -> list[SecretUse]:
+    """Return the uses in the internal networks of some targets. A host is another machine in each."""
+    hosts = {use: use.destination.removeprefix(_HOST) for use in uses if use.destination.startswith(_HOST)}
+    if not hosts:
+        return []
+    host = func.unnest(literal(list(set(hosts.values())), ARRAY(Text))).column_valued("host")
+    contains = case(
+        (
+            targets.c.kind == "domain",
+            literal(".").concat(host).endswith(literal(".").concat(targets.c.value)),
+        ),
+        else_=func.runlane_is_in_network(host, targets.c.value),
+    )
+    statement = select(host, internal_networks.c.name).distinct().select_from(targets.join(internal_networks))
+    is_live = and_(targets.c.workspace_id == workspace_id, targets.c.deleted_at.is_(None))
+    found = await query.fetch_records(conn, statement.where(is_live, is_scanned, contains))
+    return [
+        SecretUse(use.secret, f"{use.destination} in {network}")
+        for name, network in found
+        for use in hosts
+        if hosts[use] == name
+    ]
 
 
 async def require_bound(

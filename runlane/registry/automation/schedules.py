@@ -31,7 +31,7 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import schedules, workspaces
 from runlane.inventory import scopes
 from runlane.inventory.event_filters import select_ids
-from runlane.inventory.targets.selection import explain_empty_selection
+from runlane.inventory.targets.selection import explain_empty_selection, targets_in
 from runlane.registry.automation.editors import record_edit
 from runlane.registry.definitions.permission import check_opt_in, check_permission
 from runlane.registry.definitions.secret_uses import list_uses
@@ -40,7 +40,7 @@ from runlane.registry.lifecycle import wakeups
 from runlane.registry.policies.logins import add_login_sites
 from runlane.scanning.tools.exclusions import infer_exclusion
 from runlane.workspaces.api_keys import Permission
-from runlane.workspaces.secret_bindings import require_bound
+from runlane.workspaces.secret_bindings import list_network_uses, require_bound
 
 QUOTA: Final = Quota("schedule", schedules, 200)
 LISTED_FIRINGS: Final = 5
@@ -342,7 +342,11 @@ async def _validate(
         detail = "The schedule is not valid. Correct the listed fields."
         raise Invalid(detail, code="schedule.invalid", fields=errors)
     with_sites = await add_login_sites(conn, request.workspace_id, resolved.definition, scope)
-    await require_bound(conn, request.workspace_id, list_uses(with_sites), audit)
+    uses = list_uses(with_sites)
+    uses.update(
+        await list_network_uses(conn, request.workspace_id, uses, targets_in(request.workspace_id, scope))
+    )
+    await require_bound(conn, request.workspace_id, uses, audit)
     return {"name": request.name, "run": run, "spec": dict(request.spec), "is_intrusive": is_intrusive}
 
 

@@ -62,7 +62,7 @@ async def start(caller, host, options=LOGIN, tool="webcheck", path="/v1/runs"):
 
 
 async def schedule(caller, host, options=LOGIN):
-    body = {"name": host, "definition": "domain_discovery", "scope": {"targets": [host]}}
+    body = {"name": f"on {host}", "definition": "domain_discovery", "scope": {"targets": [host]}}
     return await caller.http.post("/v1/schedules", json=body | YEARLY | {"config": {"*": options}})
 
 
@@ -186,6 +186,32 @@ async def test_resolver_of_another_step_counts(admin, analyst):
 
     body = {"definition": definition, "scope": {"targets": ["shop.test"]}}
     assert_problem(await analyst.http.post("/v1/runs", json=body), 403, "secret.unbound")
+
+
+@pytest.mark.parametrize(("host", "target"), [("10.1.0.5", "10.1.0.0/29"), ("wiki.corp.test", "corp.test")])
+async def test_host_in_another_network_is_another_destination(
+    harness, admin, analyst, settings, host, target
+):
+    async def add(network, value):
+        await admin.http.post("/v1/networks", json={"name": network, "cidrs": ["10.1.0.0/16"]})
+        return (await analyst.http.post("/v1/targets", json={"value": value, "network": network})).json()[
+            "id"
+        ]
+
+    login = LOGIN | {"login_sites": [host]}
+    office = await add("office", target)
+    (await start(admin, office, login)).raise_for_status()
+    expected = [f"host {host}", f"host {host} in office"]
+    assert await list_destinations(admin) == expected
+    await bind_as_the_migration_does(harness, settings)
+    assert await list_destinations(admin) == expected
+
+    lab, unrelated = await add("lab", target), await add("lab", "other.test")
+
+    for use in (start, schedule):
+        assert_problem(await use(analyst, lab, login), 403, "secret.unbound")
+    assert (await start(analyst, office, login)).is_success
+    assert (await start(analyst, unrelated, login)).is_success
 
 
 async def test_preview_binds_nothing(admin):
