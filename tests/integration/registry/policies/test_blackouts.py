@@ -10,7 +10,8 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
-from runlane.inventory.scopes import find_protecting_policy
+from runlane.inventory.protection import PolicyLifted
+from runlane.inventory.targets.service import TagUpdate, update_tags
 from runlane.registry.inspection.explain import explain_job
 from runlane.registry.policies.blackout_windows import OneOffPeriod
 from runlane.registry.policies.blackouts import NewWindow, create_window, defer_dispatched_jobs, delete_window
@@ -126,7 +127,11 @@ async def test_pause_defers_only_its_scope_until_it_ends(
     async with pool.acquire() as conn, conn.transaction():
         pause = (await create_pause(conn, request, audit)).row
         assert (await create_pause(conn, request, audit)).row == pause
-        assert await find_protecting_policy(conn, workspace_id, "tag", "shop") == f"pause {pause.id}"
+        with pytest.raises(PolicyLifted, match="out of the pause"):
+            async with conn.transaction():
+                await update_tags(
+                    conn, workspace_id, TagUpdate(request.scope, add=[], remove=["shop"]), audit
+                )
         with pytest.raises(Invalid, match="Leave out the toolset"):
             await create_pause(conn, NewPause(workspace_id, toolset="probe", scope=request.scope), audit)
     await pool.execute("UPDATE pauses SET created_at = created_at - $1::interval", age)
