@@ -186,7 +186,7 @@ async def test_refusal_runs_only_the_clean_up_and_no_rerun_gets_past_it(runs: Ru
         "build": echo(value="1.2"),
         "gate": GATE | {"needs": ["build"]},
         "ship": echo("gate"),
-        "alert": echo("ship", when="failure"),
+        "alert": echo("ship", "gate", when="failure"),
         "unlock": echo("ship", when="always"),
     }
     async with fake_queue_worker(runs.harness), lanes(runs.harness):
