@@ -1,5 +1,6 @@
 """A restore is noticed once, and nothing else is taken for one. `tests/e2e` does it with real backups."""
 
+import asyncio
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from uuid import uuid4
@@ -19,6 +20,7 @@ from runlane.work.claims import claim_items
 from runlane.work.model import WorkClaimRequest
 from tests.support.api_harness import assert_problem
 from tests.support.api_resources import operations
+from tests.support.cli import run_cli
 from tests.support.console.client import anonymous, create_link
 from tests.support.work.work_queue_harness import QueueHarness, item
 
@@ -205,6 +207,27 @@ async def test_server_of_another_installation_is_refused_until_it_is_reclaimed(
     assert await marks.reclaim(place, other) == [place[0].name]
     await marks.require_own(place, other)
     await marks.require_own([Unreachable(place[0].name)], workspace_id)
+
+
+async def test_api_starts_on_a_foreign_server_only_after_the_command_that_its_refusal_names(
+    stack, settings, places, workspace_id, tmp_path, monkeypatch
+):
+    own = ("database_url", "database_api_url", "database_system_url", "redis_url", "temporal_namespace")
+    environment = stack.environment() | {f"RUNLANE_{name.upper()}": getattr(settings, name) for name in own}
+    started = []
+    monkeypatch.setattr("api.server.serve", started.append)
+    await marks.write_marks(places[:1], Mark(installation=uuid4()))
+
+    async def run(*command):
+        return await asyncio.to_thread(run_cli, *command, cwd=tmp_path, env=environment)
+
+    assert (await run("admin", "migrate")).code == 0
+    refused = await run("admin", "serve", "api")
+    assert (bool(refused.code), started) == (True, [])
+    assert "`runlane admin migrate --reclaim`" in refused.err
+
+    assert "Reclaimed: Redis database." in (await run("admin", "migrate", "--reclaim")).err
+    assert ((await run("admin", "serve", "api")).code, len(started)) == (0, 1)
 
 
 async def test_installation_keeps_its_id_when_its_first_workspace_is_deleted(pool, workspace_id, api):

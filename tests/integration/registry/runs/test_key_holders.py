@@ -5,9 +5,9 @@ import re
 import pytest
 import pytest_asyncio
 
-from runlane.bridge.bus.audit import AuditContext
-from runlane.workspaces import api_keys, key_holders
+from runlane.workspaces import api_keys
 from tests.support.api_harness import assert_problem
+from tests.support.cli import Terminal
 from tests.support.console.client import signed_in, text_of
 from tests.support.registry.task_steps import echo
 from tests.support.registry.triggers import save
@@ -95,7 +95,9 @@ async def test_rotation_keeps_the_holder_and_adds_a_member_who_rotates(runs, ana
 
 
 @pytest.mark.parametrize("marker", ["operator", "ben"])
-async def test_only_someone_else_marks_a_key_as_a_services_which_frees_its_runs(runs, ana, ben, marker):
+async def test_only_someone_else_marks_a_key_as_a_services_which_frees_its_runs(
+    runs, ana, ben, marker, tmp_path
+):
     key = await ana.issue("shop")
     key_id, run_id = await find_id(runs, key), await start(runs, key)
     path = f"/keys/{key_id}/mark-service"
@@ -105,8 +107,10 @@ async def test_only_someone_else_marks_a_key_as_a_services_which_frees_its_runs(
     if marker == "ben":
         assert "Key marked" in text_of(await ben.browser.submit(path))
     else:
-        async with runs.api.pool.acquire() as conn, conn.transaction():
-            await key_holders.mark_as_service(conn, runs.caller.workspace_id, "shop", AuditContext())
+        server = Terminal("", "", tmp_path, runs.api.settings)
+        command = ("admin", "workspace", "update", str(runs.caller.workspace_id), "--service-key")
+        assert "runlane admin key list" in (await server.run(*command, "shpo")).err
+        assert (await server.run(*command, "shop")).code == 0
 
     assert not await ana.approve(run_id)
     audited = "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'key.mark_service'"
