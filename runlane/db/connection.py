@@ -135,6 +135,7 @@ async def open_pool(
     options: dict[str, Any] = {
         "connection_class": WatchedConnection,
         "command_timeout": COMMAND_TIMEOUT_S,
+        "max_cacheable_statement_size": 0,  # No limit. The longest statements cost the most to plan.
         **connect_options(url, name),
     }
     settings = {**SESSION_SETTINGS, **(planner or {})}
