@@ -67,9 +67,12 @@ PLANNER_SETTINGS: Final = {
     "enable_bitmapscan": "off",
     "enable_hashjoin": "off",
     "enable_mergejoin": "off",
+    "cpu_tuple_cost": "1",
+    "max_parallel_workers_per_gather": "0",  # At that price, small scans would seem worth several processes.
 }
 """Session settings for queue workers. Planning a claim costs twice as much as running it, so plans are
-cached. A plan made for an empty queue must also serve the next burst, so index scans are forced."""
+cached. A plan made for an empty queue must also serve the next burst, so index scans are forced, and rows are
+priced so high that looking each one up beats reading a whole index that is still small."""
 
 _EXTRA_CANDIDATES: Final = 8
 """Extra candidates to read, in case other workers are claiming some of them."""

@@ -56,8 +56,8 @@ async def entries_read(conn: Connection) -> int:
 
 @pytest.mark.parametrize(
     ("done", "archived"),
-    [(None, 0), (0, 0), (20, 0), (2_000, 0), (600, 80_000)],
-    ids=["never analysed", "empty", "few", "many", "mostly archived"],
+    [(None, 0), (0, 0), (4, 0), (20, 0), (2_000, 0), (600, 80_000)],
+    ids=["never analysed", "empty", "almost empty", "few", "many", "mostly archived"],
 )
 async def test_cached_plans_do_not_scan_the_backlog_of_a_burst(
     stack: Stack, pool: Pool, database: Database, workspace_id: UUID, done: int | None, archived: int
