@@ -164,10 +164,20 @@ async def _find_ended(client: Client, state: SweepState) -> WorkflowExecutionDes
             if error.status is RPCStatusCode.NOT_FOUND:
                 return None
             raise
-        # An upgrade terminates a running sweep, which says nothing about its health.
-        if described.status not in (WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.TERMINATED):
+        is_running = described.status is WorkflowExecutionStatus.RUNNING
+        if not is_running and not await _is_ended_by_upgrade(client, described):
             return described
     return None
+
+
+async def _is_ended_by_upgrade(client: Client, sweep: WorkflowExecutionDescription) -> bool:
+    """An upgrade terminates a running sweep, which says nothing about its health."""
+    try:
+        if sweep.status is WorkflowExecutionStatus.TERMINATED:
+            await wait_for_result(client, sweep.id)
+    except WorkflowFailureError as error:
+        return str(error.cause) == names.UPGRADE_REASON
+    return False
 
 
 def build_schedule(sweep: Sweep) -> Schedule:

@@ -85,6 +85,9 @@ CONTAINER_RUN: Final = "runlane.run"
 CONTAINER_JOB: Final = "runlane.job"
 CONTAINER_ATTEMPT: Final = "runlane.attempt"
 
+UPGRADE_REASON: Final = "Runlane was upgraded. A new workflow continues any unfinished work."
+"""What Temporal shows for a workflow that an upgrade has terminated."""
+
 # Search attributes
 SA_WORKSPACE: Final = "WorkspaceId"
 SA_PROJECT: Final = "ProjectId"

@@ -26,7 +26,6 @@ from runlane.registry.automation.firings import request_resync
 log = structlog.get_logger(__name__)
 
 MAX_CONCURRENT_CALLS: Final = 20
-_REASON: Final = "Runlane was upgraded. A new workflow continues any unfinished work."
 
 # A firing that is not buffered has no history yet, and its run would be lost with it.
 _REPLACED_TYPES: Final = (
@@ -77,7 +76,7 @@ async def _list_running(client: Client) -> AsyncIterator[str]:
 
 async def _terminate(client: Client, workflow_id: str) -> None:
     try:
-        await client.get_workflow_handle(workflow_id).terminate(reason=_REASON)
+        await client.get_workflow_handle(workflow_id).terminate(reason=names.UPGRADE_REASON)
     except RPCError as error:
         if error.status is not RPCStatusCode.NOT_FOUND:
             raise

@@ -250,6 +250,16 @@ async def test_one_failure_of_a_sweep_that_is_soon_repeated_is_forgiven(
     assert "The sweep outbox fails." in (await run_check(settings, "sweeps")).detail
 
 
+@pytest.mark.parametrize(("reason", "is_failure"), [(names.UPGRADE_REASON, False), ("Too large", True)])
+async def test_terminated_sweep_has_failed_unless_an_upgrade_ended_it(sweeps, reason, is_failure):
+    client, sweep = sweeps.temporal, SWEEPS["rows"]
+    await ensure_schedules(client)
+
+    await client.get_workflow_handle(await run_now(client, sweep)).terminate(reason=reason)
+
+    assert await has_failed(client, await read_schedule(client, sweep)) == is_failure
+
+
 @pytest.mark.slow
 async def test_hanging_part_delays_neither_other_parts_nor_the_next_sweep(
     sweeps: SweepHarness, monkeypatch: pytest.MonkeyPatch
