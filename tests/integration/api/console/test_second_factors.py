@@ -99,6 +99,8 @@ async def test_link_asks_for_the_code_and_keeps_the_factor(
 ) -> None:
     await api.pool.execute("UPDATE permission_groups SET permissions = '{*}'")
     await create_link(api, caller.workspace_id, "admins", BO)
+    remaining = "remaining@acme.test"  # An administrator must still be able to sign in after a removal.
+    await use_link(api, await create_link(api, caller.workspace_id, "admins", remaining))
     path = await path_of(api)
     if source == "console":
         link = text_of(await console.submit(f"{path}/link", await app.credentials()), "pre")
@@ -111,11 +113,11 @@ async def test_link_asks_for_the_code_and_keeps_the_factor(
         ]
     else:
         if source == "removed issuer":
-            await api.pool.execute(
-                "UPDATE passwords SET issuers = (SELECT array[id] FROM members WHERE subject = $1)", BO
-            )
-            await caller.http.delete(f"/v1{await path_of(api, BO)}")
-            assert not await api.pool.fetch("SELECT FROM passwords")
+            ids = dict(await api.pool.fetch("SELECT subject, id FROM members"))
+            issue = "UPDATE passwords SET issuers = $2 WHERE member_id = $1"
+            await api.pool.execute(issue, ids[MEMBER], [ids[BO]])
+            assert (await caller.http.delete(f"/v1{await path_of(api, BO)}")).is_success
+            assert await api.pool.fetchval("SELECT array_agg(member_id) FROM passwords") == [ids[remaining]]
         link = await create_link(api, caller.workspace_id)
 
     for password, code in (("", ""), (OTHER, ""), ("", "- -"), (OTHER, "wrong")):
