@@ -204,6 +204,11 @@ async def check_test_tool_enabled(conn: Connection, definition: Definition) -> N
         raise Invalid(detail, code="tool.disabled", fields={"definition": detail})
 
 
+def is_scanned_by(run_id: UUID) -> query.Condition:
+    """Build the condition that a target belongs to a run."""
+    return targets.c.id.in_(select(run_targets.c.target_id).filter_by(run_id=run_id))
+
+
 async def check_rates(conn: Connection, workspace_id: UUID, run_id: UUID, definition: Definition) -> None:
     """Raise `rate.too_low` if a rate limit on a new run's targets would make its jobs time out."""
     await check_rates_sufficient(conn, workspace_id, run_id, definition)
