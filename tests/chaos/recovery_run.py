@@ -283,7 +283,7 @@ class _Scenario:
     async def full_disk(self) -> None:
         """The disk with PostgreSQL's data and WAL fills up. The time counts from when space is freed."""
         # Postpone the next checkpoint, whose failure would stop PostgreSQL before the doctor looks.
-        await self._cluster.ask("postgres", "CHECKPOINT")
+        await self._cluster.ask(self._cluster.primary, "CHECKPOINT")
         run_id = await self._installation.start_scan_until_busy("full disk")
         await self._enqueue(20, seconds=1)
         filler = self._folder / "disk" / "filler"

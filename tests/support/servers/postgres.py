@@ -27,10 +27,16 @@ FROM pg_stat_replication WHERE current_setting('transaction_read_only') = 'on'
 """
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PostgresCluster:
     stack: Stack
     link: Link
+    primary: str = "postgres"
+    promotions: int = 0
+
+    @property
+    def replica(self) -> str:
+        return f"replica{self.promotions}"
 
     def environment(self) -> dict[str, str]:
         """Return the database URLs, which lead through the relay."""
@@ -41,10 +47,10 @@ class PostgresCluster:
 
     async def start_replica(self) -> None:
         programs, folder = postgres_bin(os.environ), self.stack.folder / "postgres"
-        data = folder / "replica"
+        data = folder / self.replica
         options = ("--write-recovery-conf", "--checkpoint=fast", "--no-sync")
         backup = await asyncio.create_subprocess_exec(
-            programs / "pg_basebackup", "-d", str(self.stack.database_admin), "-D", data, *options
+            programs / "pg_basebackup", "-d", self._admin_url(self.primary), "-D", data, *options
         )
         assert await backup.wait() == 0
         identity = unprivileged_identity(programs / "postgres", folder)
@@ -56,11 +62,11 @@ class PostgresCluster:
             "-h",
             "127.0.0.1",
             "-p",
-            str(self.stack.port("replica")),
+            str(self.stack.port(self.replica)),
         )
         await self.stack.start_process(
             ProcessSpec(
-                "replica",
+                self.replica,
                 (*argv, *(f"--{setting}" for setting in SETTINGS)),
                 stop_signal=signal.SIGINT,
                 prefix=identity.prefix,
@@ -72,25 +78,44 @@ class PostgresCluster:
 
     async def demote(self) -> None:
         """Make the primary read-only without ending its sessions, and send new ones to the replica."""
-        await self.ask("postgres", "ALTER SYSTEM SET default_transaction_read_only = on")
-        await self.ask("postgres", "SELECT pg_reload_conf()")
-        await until(lambda: self.ask("postgres", _IS_REPLICATED), poll_s=0.2)
-        self.link.redirect(self.stack.port("replica"))
+        await self._configure(self.primary, "default_transaction_read_only = on")
+        await until(lambda: self.ask(self.primary, _IS_REPLICATED), poll_s=0.2)
+        self.link.redirect(self.stack.port(self.replica))
+
+    async def stop_replication(self) -> None:
+        """Let the replica fall behind, so that a promotion loses what the primary commits from now on."""
+        await self._configure(self.replica, "primary_conninfo = ''")
+        await until(
+            lambda: self.ask(self.primary, "SELECT count(*) = 0 FROM pg_stat_replication"), poll_s=0.2
+        )
+
+    async def lose_primary(self) -> None:
+        """End the primary with its sessions, and send new ones to the replica."""
+        await self.stack.stop_process(self.primary)
+        self.link.redirect(self.stack.port(self.replica))
 
     async def promote(self) -> None:
-        assert await self.ask("replica", "SELECT pg_promote()")
+        assert await self.ask(self.replica, "SELECT pg_promote()")
+        self.primary, self.promotions = self.replica, self.promotions + 1
 
     async def ask(self, server: str, statement: str) -> object:
-        """Run a statement as the superuser of `postgres` (the first primary) or `replica`."""
-        conn = await asyncpg.connect(self._with_port(str(self.stack.database_admin), self.stack.port(server)))
+        """Run a statement as the superuser of `primary` or `replica`."""
+        conn = await asyncpg.connect(self._admin_url(server))
         try:
             return await conn.fetchval(statement)
         finally:
             await conn.close()
 
+    async def _configure(self, server: str, setting: str) -> None:
+        await self.ask(server, f"ALTER SYSTEM SET {setting}")
+        await self.ask(server, "SELECT pg_reload_conf()")
+
+    def _admin_url(self, server: str) -> str:
+        return self._with_port(str(self.stack.database_admin), self.stack.port(server))
+
     async def _is_streaming(self) -> bool:
         try:
-            return await self.ask("replica", "SELECT status FROM pg_stat_wal_receiver") == "streaming"
+            return await self.ask(self.replica, "SELECT status FROM pg_stat_wal_receiver") == "streaming"
         except DRIVER_ERRORS:
             return False
 
