@@ -4618,6 +4618,7 @@ CREATE TABLE work_items (
     release text,
     arguments_hash bytea,
     stopping_until timestamp with time zone,
+    blocker text DEFAULT ''::text NOT NULL,
     CONSTRAINT work_items_aged_check CHECK ((aged >= 0)),
     CONSTRAINT work_items_attempt_check CHECK ((attempt >= 0)),
     CONSTRAINT work_items_body_hash_check CHECK ((length(body_hash) = 32)),
@@ -4662,6 +4663,7 @@ COMMENT ON COLUMN work_items.predecessor_id IS 'Previous holder of the key, whic
 COMMENT ON COLUMN work_items.is_unrepeatable IS 'An attempt that may run at most once has started.';
 COMMENT ON COLUMN work_items.arguments_hash IS 'A repeated call may match this instead of `body_hash`.';
 COMMENT ON COLUMN work_items.stopping_until IS 'Until then, a cancelled attempt may still be running.';
+COMMENT ON COLUMN work_items.blocker IS 'What it last waited for. Only decides its place in the index.';
 ALTER TABLE ONLY work_items
     ADD CONSTRAINT work_items_pkey PRIMARY KEY (workspace_id, id);
 CREATE INDEX work_items_archival ON work_items USING btree (id, ended_at) WHERE ((ended_at IS NOT NULL) AND (archived_at IS NULL));
@@ -4672,7 +4674,7 @@ CREATE INDEX work_items_leases ON work_items USING btree (lease_expires_at, work
 CREATE INDEX work_items_list ON work_items USING btree (workspace_id, status, id);
 CREATE INDEX work_items_lost ON work_items USING btree (losses) WHERE ((losses > 0) AND (ended_at IS NULL));
 CREATE INDEX work_items_order ON work_items USING btree (limit_key, workspace_id, kind, id) WHERE ((limit_key IS NOT NULL) AND (ended_at IS NULL));
-CREATE INDEX work_items_runnable ON work_items USING btree (lane, workspace_id, priority DESC, run_after, id) WHERE ((ended_at IS NULL) AND (lease_expires_at IS NULL) AND (open_deps = 0));
+CREATE INDEX work_items_runnable ON work_items USING btree (lane, kind, blocker, workspace_id, priority DESC, run_after, id) WHERE ((ended_at IS NULL) AND (lease_expires_at IS NULL) AND (open_deps = 0));
 CREATE INDEX work_items_stopping ON work_items USING btree (stopping_until) WHERE (stopping_until IS NOT NULL);
 CREATE INDEX work_items_unseen ON work_items USING btree (id) WHERE ((label ~~ 'run/%'::text) AND (sign(((((((2 * attempt) - ((lease_expires_at IS NOT NULL))::integer) + failures) + ((ended_at IS NOT NULL))::integer) - seen_version))::double precision) = (1)::double precision));
 CREATE TRIGGER refuse_worker AFTER UPDATE OF status, ended_at, lease_expires_at ON work_items FOR EACH ROW WHEN (((old.ended_at IS NOT NULL) AND (((new.status IS DISTINCT FROM old.status) OR (new.ended_at IS DISTINCT FROM old.ended_at)) OR (new.lease_expires_at IS DISTINCT FROM NULL::timestamp with time zone)) AND starts_with((SESSION_USER)::text, 'runlane_worker_'::text))) EXECUTE FUNCTION runlane_refuse_worker();
@@ -4732,6 +4734,7 @@ GRANT UPDATE(snoozed_since) ON TABLE work_items TO runlane_worker;
 GRANT UPDATE(release) ON TABLE work_items TO runlane_worker;
 GRANT UPDATE(arguments_hash) ON TABLE work_items TO runlane_worker;
 GRANT UPDATE(stopping_until) ON TABLE work_items TO runlane_worker;
+GRANT UPDATE(blocker) ON TABLE work_items TO runlane_worker;
 
 -- work_kinds
 
@@ -5178,7 +5181,7 @@ BEGIN
     CASE WHEN per IS NOT NULL THEN runlane_limit_key(coalesce(field #> per[2:], 'null')) END);
   INSERT INTO work_item_details (workspace_id, item_id, payload, provenance)
   VALUES (matches[1], item, payload, jsonb_build_object('role', session_user));
-  PERFORM pg_notify('runlane_work', '');
+  PERFORM pg_notify('runlane_work', left(encode(sha256(convert_to(kind, 'UTF8')), 'hex'), 4));
   RETURN item;
 END $_$;
 CREATE FUNCTION runlane_ensure_outbox_partitions(days integer) RETURNS integer

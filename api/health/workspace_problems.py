@@ -35,7 +35,7 @@ from runlane.registry.releases.queries import workers_sql
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.work.kinds import SYNC_SOURCE
-from runlane.work.states import has_paused_run_sql, is_held_sql, runnable_sql, running_sql
+from runlane.work.states import find_pause_sql, is_held_sql, runnable_sql, running_sql
 from runlane.work.triggers import find_overrunning
 from runlane.work.worker_scopes import serves_sql
 from runlane.workspaces.api_keys import Permission
@@ -263,7 +263,7 @@ WITH oldest AS (
     w.workspace_id, w.kind, w.lane, w.id AS item_id, w.refused_by,
     greatest(w.run_after, w.created_at) AS due_at
   FROM work_items w
-  WHERE {runnable_sql("w")} AND {has_paused_run_sql("w")} IS NOT TRUE AND NOT {is_held_sql("w.workspace_id")}
+  WHERE {runnable_sql("w")} AND {find_pause_sql("w")} IS NULL AND NOT {is_held_sql("w.workspace_id")}
     AND greatest(w.run_after, w.created_at)
       < CASE WHEN w.refused_by IS NULL THEN {_STALLED_SINCE} ELSE {_A_MINUTE_AGO} END
   ORDER BY w.workspace_id, w.kind, w.refused_by IS NULL, due_at

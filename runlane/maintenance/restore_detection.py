@@ -16,7 +16,7 @@ import structlog
 from runlane.db.connection import Connection, Pool, open_pool
 from runlane.maintenance import marks, restore
 from runlane.maintenance.marks import Mark, Place
-from runlane.work.enqueue import NOTIFY_WORKERS
+from runlane.work.announcements import NOTIFY_WORKERS
 
 INTERVAL: Final = timedelta(seconds=15)
 MAX_LOSS: Final = timedelta(minutes=1)

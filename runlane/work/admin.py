@@ -18,8 +18,8 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import work_attempts, work_item_details, work_items
 from runlane.work import events
+from runlane.work.announcements import NOTIFY_WORKERS
 from runlane.work.completion import notify_runs
-from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.leases import expire_leases
 from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.queries import IS_STALLED

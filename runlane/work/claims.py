@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Claiming of work items, and recovery of expired leases.
+"""Claiming of work items.
 
 Each slot goes to the workspace with the fewest running items. Ties go to the workspace that the worker has
 served least recently, and then to the oldest item. The queues of that workspace take turns by the same rule,
@@ -8,49 +8,35 @@ so a priority only orders the items of one queue in one workspace.
 Only running items of the kinds in the claim are counted. Other kinds use other slots, so a queue with many of
 those running would otherwise never get one of these slots.
 
-A single SQL statement reads the head of each workspace's queues, chooses the workspaces and reads their first
-items. It skips rows that other workers have locked.
+A single SQL statement reads the head of each line (see `runlane.work.lines`), chooses the workspaces and
+reads their first items. It skips rows that other workers have locked, and says when to ask again.
 
 PostgreSQL shows a worker only the items of its credential's workspaces.
 
 A worker of a replaced release takes only what the current release cannot run. See `release_tasks`.
 
-The same statement makes an item runnable again once its lease has been expired for longer than `GRACE`. A
-slow worker can still complete the item until it is claimed again.
-
-If an item's lease expires on `MAX_LOSSES` worker processes in a row, the item is probably crashing them, so
-it is marked as failed. For an item that was claimed in advance, an expiry counts only if the worker had
-recorded starting it (see `runlane.work.leases.record_start`). An item that may run at most once fails at
-the first expiry after its start.
-
 Source: work queue specification, "Lease-Based Claiming".
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
-from runlane.bridge.bus import outbox
-from runlane.bridge.events import Envelope
 from runlane.db import parking, query
-from runlane.db.connection import Connection, Record
-from runlane.work import events, limits
-from runlane.work.enqueue import NOTIFY_WORKERS
+from runlane.db.connection import Connection
+from runlane.work import limits, lines
+from runlane.work.expired_leases import list_expired, recover_expired
 from runlane.work.kinds import BUILT_IN_KINDS, eligible_queues
-from runlane.work.model import AttemptOutcome, ClaimedItem, WorkClaimRequest
+from runlane.work.model import ClaimedItem, WorkClaimRequest
 from runlane.work.release_tasks import is_reserved_sql, successors_sql
 from runlane.work.states import (
-    GRACE,
-    INTERRUPTED,
-    INTERRUPTED_ERROR,
+    CLAIM_LOOP,
     MAX_LOSSES,
-    QUARANTINED,
     WorkStatus,
     WorkVerb,
     has_no_predecessor_sql,
-    has_paused_run_sql,
     is_held_sql,
     row_allows_sql,
     runnable_sql,
@@ -59,7 +45,6 @@ from runlane.work.states import (
 from runlane_sdk.kinds import ClaimLane
 
 MAX_CLAIM_SIZE: Final = 1_000
-MAX_RECOVERED_PER_CLAIM: Final = 1_000
 
 PLANNER_SETTINGS: Final = {
     "plan_cache_mode": "force_generic_plan",
@@ -79,70 +64,96 @@ _EXTRA_CANDIDATES: Final = 8
 _SUSPECT_LOSSES: Final = MAX_LOSSES - 1
 """An item with this many losses may be quarantined if one more worker dies while running it."""
 
-_LOOP: Final = parking.Loop("work claims")
-_IS_NOT_PARKED: Final = parking.is_due_sql(_LOOP, "w.id")
-
-# `running_sql` looks redundant, but without it the planner assumes on an idle queue that a third of all items
-# have expired. Index: work_items_leases.
-_IS_EXPIRED: Final = f"{running_sql('w')} AND lease_expires_at < statement_timestamp() - $grace::interval"
-
-_QUARANTINE_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row died while running this item."
+_BUILT_IN: Final = ", ".join(f"'{kind.name}'" for kind in BUILT_IN_KINDS)
 
 
-def _is_eligible_sql(has_limits: bool) -> str:
-    built_in = ", ".join(f"'{kind.name}'" for kind in BUILT_IN_KINDS)
-    return f"""w.kind = ANY($kinds::text[]) AND ($worker = ANY(w.refused_by)) IS NOT TRUE
-  AND ($overridden::text[] = '{{}}'
-    OR NOT ARRAY[w.kind || '/', w.kind || '/' || w.workspace_id] && $overridden)
-  AND {is_reserved_sql("w", "successors")} IS NOT TRUE
-  AND ({is_held_sql("w.workspace_id")} AND w.kind NOT IN ({built_in})) IS NOT TRUE
-  AND {has_paused_run_sql("w")} IS NOT TRUE AND {_IS_NOT_PARKED}
-  AND {limits.HAS_CAPACITY if has_limits else "true"} AND {has_no_predecessor_sql("w")}"""
+@dataclass(frozen=True, slots=True)
+class Outlook:
+    """What a claim has left of a kind."""
+
+    due_in: timedelta | None = timedelta(0)
+    """When to ask again, if nothing is announced before. None if nothing is due within the horizon."""
+    has_backlog: bool = True
+    """Whether due items remain, for which the end of a running one may make room."""
 
 
-def _rank_sql(is_eligible: str) -> str:
+@dataclass(frozen=True, slots=True)
+class Claim:
+    items: list[ClaimedItem]
+    """In the order in which they should start."""
+    outlooks: dict[str, Outlook]
+    obstructed: list[Mapping[str, object]] = field(default_factory=list)
+    """The lines in which it had to pass many items, for `lines.set_aside`."""
+
+
+def _rank_sql(*, has_limits: bool) -> str:
     """Build the subqueries that end with `ranked`, the candidates of a claim.
 
     An item's `queue_place` is the number of items that its queue will be running once the item has started.
     Its `place` is the same number for its workspace. The lowest goes first.
 
     A workspace's second item comes after the first item of every workspace that is no busier. `shares` uses
-    this to avoid reading items that cannot be among the candidates.
+    this to avoid reading items that cannot be among the candidates, and `line_place` does so for lines.
     """
-    is_ready = f"{runnable_sql('w')} AND w.run_after <= statement_timestamp() AND {is_eligible}"
-    is_due = f"{is_ready} AND (NOT w.losses >= {_SUSPECT_LOSSES} OR w.id = (SELECT id FROM suspect))"
+    # This has the same value for all items of a line.
+    is_served = f"""($worker = ANY(w.refused_by)) IS NOT TRUE
+  AND ($overridden::text[] = '{{}}'
+    OR NOT ARRAY[w.kind || '/', w.kind || '/' || w.workspace_id] && $overridden)
+  AND {is_reserved_sql("w", "successors")} IS NOT TRUE
+  AND ({is_held_sql("w.workspace_id")} AND w.kind NOT IN ({_BUILT_IN})) IS NOT TRUE
+  AND NOT {limits.IS_KIND_FULL if has_limits else "false"}"""
+    is_free = f"""{lines.find_blocker_sql(has_limits=has_limits)} IS NULL
+  AND {parking.is_due_sql(CLAIM_LOOP, "w.id")} AND {has_no_predecessor_sql("w")}"""
+    is_ready = f"{is_free} AND (NOT w.losses >= {_SUSPECT_LOSSES} OR w.id = (SELECT id FROM suspect))"
     # A worker runs at most one item that is suspected of crashing workers. Items that were lost together
     # would otherwise be claimed together again, and all be quarantined because of one.
     # Index: work_items_lost.
-    # `queues` steps from one workspace's first due item to the next workspace's. A skip scan passes over
-    # delayed items. Index: work_items_runnable.
+    # A line's front is its first item that may start, if any. A key's line is read only as far as its limit.
     return f"""
-suspects AS MATERIALIZED (
+successors AS MATERIALIZED (
+  {successors_sql("$worker")}
+), suspects AS MATERIALIZED (
   SELECT * FROM work_items w WHERE w.losses >= {_SUSPECT_LOSSES} AND w.ended_at IS NULL
 ), suspect AS (
-  SELECT w.id FROM suspects w WHERE {is_ready} AND w.lane = ANY($queues::text[])
+  SELECT w.id FROM suspects w
+  WHERE w.kind = ANY($due_kinds::text[]) AND w.lane = ANY($queues::text[])
+    AND {lines.IS_DUE} AND {is_served} AND {is_free}
     AND NOT EXISTS (SELECT FROM suspects WHERE status = '{WorkStatus.RUNNING}' AND worker = $worker)
   ORDER BY w.id LIMIT 1
-), queues AS (
-  SELECT n.* FROM unnest($queues::text[]) AS q (lane), LATERAL (
-    SELECT w.lane, w.workspace_id, w.priority, w.run_after, w.id FROM work_items w
-    WHERE w.lane = q.lane AND {is_due}
-    ORDER BY w.workspace_id, w.priority DESC, w.run_after, w.id LIMIT 1
-  ) AS n
+), {lines.HEADS}, open_lines AS MATERIALIZED (
+  SELECT w.lane, w.kind, w.workspace_id, w.blocker, w.priority, w.run_after, w.id,
+    ({is_ready}) IS TRUE AS is_ready,
+    CASE WHEN w.blocker LIKE 'key/%' THEN {limits.MAX_OF_KEY if has_limits else "NULL::int"} END AS size
+  FROM line_heads w WHERE {is_served} AND (w.blocker = ''
+    OR w.blocker IS DISTINCT FROM {lines.find_blocker_sql(has_limits=has_limits, is_head=True)})
+), fronts AS MATERIALIZED (
+  SELECT lane, kind, workspace_id, blocker, size, priority, run_after, id, 0 AS passed
+  FROM open_lines WHERE is_ready
   UNION ALL
-  SELECT n.* FROM queues q, LATERAL (
-    SELECT w.lane, w.workspace_id, w.priority, w.run_after, w.id FROM work_items w
-    WHERE w.lane = q.lane AND w.workspace_id > q.workspace_id AND {is_due}
-    ORDER BY w.workspace_id, w.priority DESC, w.run_after, w.id LIMIT 1
-  ) AS n
+  SELECT l.lane, l.kind, l.workspace_id, l.blocker, l.size, f.priority, f.run_after, f.id, f.nth - 1
+  FROM open_lines l LEFT JOIN LATERAL (
+    SELECT * FROM (
+      SELECT w.*, row_number() OVER (ORDER BY {lines.ORDER} ROWS UNBOUNDED PRECEDING) AS nth
+      FROM work_items w WHERE {lines.IS_IN_LINE} AND {lines.IS_DUE} ORDER BY {lines.ORDER} OFFSET 0
+    ) AS w
+    WHERE {is_ready} LIMIT 1
+  ) AS f ON true
+  WHERE NOT l.is_ready
 ), heads AS (
-  SELECT DISTINCT ON (workspace_id) * FROM queues ORDER BY workspace_id, run_after, id
+  SELECT workspace_id, min(run_after) FILTER (WHERE line_place = 1) AS run_after,
+    min(id::text COLLATE "C") FILTER (WHERE line_place = 1) AS id, array_agg(lane) AS lanes,
+    array_agg(kind) AS kinds, array_agg(blocker) AS blockers, array_agg(size) AS sizes,
+    array_agg(passed) AS passes, array_agg(line_place) AS line_places
+  FROM (
+    SELECT *, row_number() OVER (PARTITION BY workspace_id, lane ORDER BY {lines.ORDER}) AS line_place
+    FROM fronts w WHERE id IS NOT NULL
+  ) AS f
+  WHERE line_place <= $candidates::bigint GROUP BY workspace_id
 ), busy AS MATERIALIZED (
   SELECT workspace_id, lane, count(*)::int AS items FROM work_items w
   WHERE {running_sql("w")} AND w.kind = ANY($kinds::text[]) GROUP BY workspace_id, lane
 ), chosen AS (
-  SELECT h.workspace_id,
-    coalesce((SELECT sum(items) FROM busy b WHERE b.workspace_id = h.workspace_id), 0) AS running,
+  SELECT h.*, coalesce((SELECT sum(items) FROM busy b WHERE b.workspace_id = h.workspace_id), 0) AS running,
     coalesce(array_position($recent_workspaces::uuid[], h.workspace_id), 0) AS recency
   FROM heads h ORDER BY running, recency, h.run_after, h.id LIMIT $candidates::bigint
 ), shares AS (
@@ -155,77 +166,35 @@ suspects AS MATERIALIZED (
       (SELECT coalesce(array_position($recent_queues::text[], c.workspace_id || '/' || q.lane), 0))
         AS queue_recency,
       coalesce((SELECT items FROM busy b WHERE b.workspace_id = c.workspace_id AND b.lane = q.lane), 0)
-        + row_number() OVER (ORDER BY w.priority DESC, w.run_after, w.id ROWS UNBOUNDED PRECEDING)
-        AS queue_place
-    FROM work_items w WHERE w.lane = q.lane AND w.workspace_id = c.workspace_id AND {is_due}
-    ORDER BY w.priority DESC, w.run_after, w.id LIMIT c.max_items
+        + row_number() OVER (ORDER BY {lines.ORDER} ROWS UNBOUNDED PRECEDING) AS queue_place
+    FROM (
+      SELECT c.workspace_id, * FROM unnest(c.lanes, c.kinds, c.blockers, c.sizes, c.passes, c.line_places)
+        AS u (lane, kind, blocker, size, passed, line_place)
+      WHERE lane = q.lane AND line_place <= c.max_items
+    ) AS l, LATERAL (
+      SELECT w.id, w.priority, w.run_after, w.kind, w.limit_key FROM (
+        SELECT * FROM work_items w WHERE {lines.IS_IN_LINE} AND {lines.IS_DUE}
+        ORDER BY {lines.ORDER} OFFSET l.passed
+      ) AS w
+      WHERE {is_ready} LIMIT least(l.size, c.max_items + 1 - l.line_place)
+    ) AS w
+    ORDER BY {lines.ORDER} LIMIT c.max_items
   ) AS i
   ORDER BY place, c.recency, i.run_after, i.id LIMIT $candidates::bigint
 )"""
 
 
 def _claim_sql(*, has_limits: bool) -> str:
-    """Build the statement that recovers expired items (`lost` to `errors`) or claims items (from `taken`).
-
-    It cannot see the items it recovers, which may be first in line. So if it recovers any, it claims nothing
-    and the caller runs it again.
-    """
-    # Locking returns an item's newest version, which may belong to a claim that committed after this
-    # statement's snapshot. That claim's attempt is invisible and would stay open, so the subquery in `lost`
-    # leaves the item for later.
-    # In `classified`, the consecutive losses are the latest attempts that are known to have started.
+    """Build the statement that returns a row for each claimed item, and one for each due kind."""
+    is_of_kind = "w.lane = ANY($queues::text[]) AND w.kind = k.kind"
     return f"""
 WITH RECURSIVE {f"{limits.USAGE}, {limits.RECORD_STARTS}," if has_limits else ""}
-lost AS MATERIALIZED (
-  SELECT workspace_id, id, attempt, losses, lease_expires_at, is_unrepeatable FROM work_items w
-  WHERE {_IS_EXPIRED} AND {_IS_NOT_PARKED} AND (id = ANY($only::uuid[])) IS NOT FALSE
-    AND (SELECT true FROM work_attempts a
-         WHERE a.workspace_id = w.workspace_id AND a.item_id = w.id AND a.attempt = w.attempt)
-  ORDER BY lease_expires_at LIMIT $max_recovered::bigint FOR NO KEY UPDATE SKIP LOCKED
-), expired AS (
-  UPDATE work_attempts a
-  SET ended_at = clock_timestamp(), outcome = '{AttemptOutcome.EXPIRED}',
-      lease_until = greatest(l.lease_expires_at, a.claimed_at)
-  FROM lost l WHERE a.workspace_id = l.workspace_id AND a.item_id = l.id AND a.attempt = l.attempt
-    AND a.ended_at IS NULL
-  RETURNING a.item_id, a.may_be_unstarted
-), counted AS MATERIALIZED (
-  SELECT l.*, l.id NOT IN (SELECT item_id FROM expired WHERE may_be_unstarted) AS has_started FROM lost l
-), classified AS MATERIALIZED (
-  SELECT l.*, CASE WHEN l.is_unrepeatable THEN '{INTERRUPTED}'
-    WHEN l.has_started AND l.losses + 1 >= {MAX_LOSSES} AND (
-      SELECT count(DISTINCT latest.worker) FROM (
-        SELECT a.worker FROM work_attempts a
-        WHERE a.workspace_id = l.workspace_id AND a.item_id = l.id AND a.may_be_unstarted IS NOT TRUE
-        ORDER BY a.attempt DESC LIMIT l.losses + 1
-      ) AS latest
-    ) >= {MAX_LOSSES} THEN '{QUARANTINED}' END AS reason
-  FROM counted l
-), recovered AS (
-  UPDATE work_items w
-  SET status = CASE WHEN j.reason IS NULL THEN '{WorkStatus.RUNNABLE}' ELSE '{WorkStatus.FAILED}' END,
-      reason = j.reason, ended_at = CASE WHEN j.reason IS NOT NULL THEN clock_timestamp() END,
-      losses = w.losses + j.has_started::int, lease_expires_at = NULL
-  FROM classified j
-  WHERE w.workspace_id = j.workspace_id AND w.id = j.id AND {row_allows_sql(WorkVerb.RELEASE)}
-  RETURNING w.*
-), letters AS (
-  INSERT INTO work_dead_letters (workspace_id, item_id, epoch, attempt, kind, reason, error)
-  SELECT workspace_id, id, epoch, attempt, kind, reason,
-    CASE WHEN is_unrepeatable THEN '{INTERRUPTED_ERROR}' ELSE '{_QUARANTINE_ERROR}' END
-  FROM recovered WHERE status = '{WorkStatus.FAILED}'
-  RETURNING workspace_id, item_id, error
-), errors AS (
-  UPDATE work_item_details d SET last_error = l.error
-  FROM letters l WHERE d.workspace_id = l.workspace_id AND d.item_id = l.item_id
-), successors AS MATERIALIZED (
-  {successors_sql("$worker")}
-), {_rank_sql(_is_eligible_sql(has_limits))},
+{_rank_sql(has_limits=has_limits)},
 taken AS MATERIALIZED (
   SELECT w.workspace_id, w.id, r.place, r.recency FROM {limits.ADMITTED if has_limits else "ranked"} r
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
   WHERE {row_allows_sql(WorkVerb.CLAIM)} AND w.run_after <= statement_timestamp()
-    AND NOT EXISTS (SELECT FROM lost) AND (r.id = ANY($only::uuid[])) IS NOT FALSE
+    AND (r.id = ANY($only::uuid[])) IS NOT FALSE
   ORDER BY r.place, r.recency, r.run_after, r.id
   LIMIT $limit::bigint FOR NO KEY UPDATE OF w SKIP LOCKED
 ), claimed AS (
@@ -234,10 +203,9 @@ taken AS MATERIALIZED (
       worker = $worker,
       release = (SELECT release FROM worker_releases
                  WHERE worker = $worker AND workspace_id = w.workspace_id),
-      lease_expires_at = clock_timestamp() + l.lease,
+      lease_expires_at = clock_timestamp() + ($leases::interval[])[array_position($due_kinds, w.kind)],
       held_limits = {limits.HELD_LIMITS if has_limits else "NULL"}
-  FROM taken t, unnest($kinds::text[], $leases::interval[]) AS l (kind, lease)
-  WHERE w.workspace_id = t.workspace_id AND w.id = t.id AND l.kind = w.kind
+  FROM taken t WHERE w.workspace_id = t.workspace_id AND w.id = t.id
   RETURNING w.*, t.place, t.recency
 ), noted AS (
   INSERT INTO work_attempts
@@ -246,81 +214,88 @@ taken AS MATERIALIZED (
     $is_prefetch::boolean
   FROM claimed
 ), unparked AS (
-  {parking.unpark_sql(_LOOP, "SELECT id::text FROM claimed UNION ALL SELECT id::text FROM lost")}
+  {parking.unpark_sql(CLAIM_LOOP, "SELECT id::text FROM claimed")}
+), backlogs AS MATERIALIZED (
+  SELECT k.kind, (
+    SELECT true FROM work_items w WHERE {is_of_kind} AND {lines.IS_DUE} AND w.id NOT IN (SELECT id FROM taken)
+    ORDER BY w.lane LIMIT 1) IS TRUE AS has_backlog
+  FROM unnest($due_kinds::text[]) AS k (kind)
+), outlooks AS (
+  SELECT k.kind AS due_kind, k.has_backlog,
+    CASE WHEN k.has_backlog AND k.kind IN (SELECT kind FROM fronts WHERE id IS NOT NULL) THEN interval '0'
+    ELSE least(
+      {limits.NEXT_CHECK if has_limits else "NULL"},
+      (SELECT min(w.run_after) FROM work_items w
+       WHERE {is_of_kind} AND {runnable_sql("w")} AND w.run_after > statement_timestamp()
+         AND w.run_after <= statement_timestamp() + $horizon::interval)
+    ) - statement_timestamp() END AS due_in,
+    (SELECT jsonb_agg(f) FROM fronts f
+     WHERE (f.passed < $min_set_aside::int) IS NOT TRUE AND f.kind = k.kind) AS obstructed
+  FROM backlogs k
 )
-SELECT c.*, c.lane AS queue, d.payload, d.provenance, d.progress
-FROM (SELECT * FROM claimed UNION ALL SELECT *, NULL, NULL FROM recovered) AS c
-JOIN work_item_details d ON d.workspace_id = c.workspace_id AND d.item_id = c.id
+SELECT o.*, c.* FROM outlooks o FULL JOIN (
+  SELECT c.*, c.lane AS queue, d.payload, d.provenance, d.progress
+  FROM claimed c JOIN work_item_details d ON d.workspace_id = c.workspace_id AND d.item_id = c.id
+) AS c ON false
 ORDER BY c.place, c.recency, c.run_after, c.id
 """
 
 
 _CLAIM: Final = _claim_sql(has_limits=False)
 _CLAIM_WITH_LIMITS: Final = _claim_sql(has_limits=True)
-_CANDIDATES: Final = f"""
-WITH RECURSIVE {limits.USAGE}, successors AS MATERIALIZED ({successors_sql("$worker")}),
-{_rank_sql(_is_eligible_sql(has_limits=True))}
-(SELECT id FROM work_items w WHERE {_IS_EXPIRED} AND {_IS_NOT_PARKED}
- ORDER BY lease_expires_at LIMIT $max_recovered::bigint)
-UNION ALL SELECT id FROM ranked
-"""
+_CANDIDATES: Final = f"WITH RECURSIVE {limits.USAGE}, {_rank_sql(has_limits=True)} SELECT id FROM ranked"
 
 
-async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[ClaimedItem]:
-    """Lease due work items to a worker, and return them in the order in which they should start.
+async def claim(conn: Connection, request: WorkClaimRequest) -> Claim:
+    """Lease due work items to a worker.
 
-    Items whose leases have expired are requeued first. The worker's reserved `extraction` slots are filled
-    before its `general` slots, which accept any item.
+    The worker's reserved `extraction` slots are filled before its `general` slots, which accept any item.
+    A request with limits, or one that may recover leases, needs a transaction.
 
     Not idempotent: if the response is lost, the items can be claimed again only after their leases expire.
     """
+    if request.may_recover:
+        await recover_expired(conn, request.only)
+    result = Claim([], dict.fromkeys(request.list_due_kinds(), Outlook()))
     if request.limits:
         request = await limits.lock_limited_kinds(conn, request)
-    claimed: list[ClaimedItem] = []
+    statement = _CLAIM_WITH_LIMITS if request.limits else _CLAIM
     for claim_lane in sorted(request.capacity, key=lambda name: name == ClaimLane.GENERAL):
-        max_recovered = MAX_RECOVERED_PER_CLAIM if request.may_recover else 0
-        rows = await _recover_or_claim(conn, request, claim_lane, max_recovered)
-        if rows and rows[0]["status"] != WorkStatus.RUNNING:
-            await outbox.insert(conn, [_recovery_event(row) for row in rows])
-            await conn.execute(NOTIFY_WORKERS)
-            rows = await _recover_or_claim(conn, request, claim_lane, 0)
-        claimed += [query.to_row(row, ClaimedItem) for row in rows]
-    return claimed
+        for row in await query.fetch_records(conn, statement, **_build_parameters(request, claim_lane)):
+            if row["due_kind"]:
+                result.outlooks[row["due_kind"]] = Outlook(row["due_in"], row["has_backlog"])
+                result.obstructed.extend(row["obstructed"] or ())
+            else:
+                result.items.append(query.to_row(row, ClaimedItem))
+    return result
+
+
+async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[ClaimedItem]:
+    return (await claim(conn, request)).items
 
 
 async def park_unclaimable(conn: Connection, request: WorkClaimRequest) -> list[UUID]:
-    """After `claim_items` has raised, park and return the items that cause this. Claims then pass them."""
-    candidates: list[UUID] = []
+    """After `claim` has raised, park and return the items that cause this. Claims then pass them."""
+    candidates = await list_expired(conn)
     for claim_lane in request.capacity:
-        parameters = _build_parameters(request, claim_lane, MAX_RECOVERED_PER_CLAIM)
-        candidates += await query.fetch_values(conn, _CANDIDATES, **parameters)
+        candidates += await query.fetch_values(conn, _CANDIDATES, **_build_parameters(request, claim_lane))
 
     async def claim_only(conn: Connection, item_ids: Sequence[UUID]) -> None:
-        await claim_items(conn, replace(request, only=item_ids))
+        await claim(conn, replace(request, only=item_ids))
 
-    return await parking.park_failing(conn, _LOOP, candidates, claim_only)
-
-
-async def _recover_or_claim(
-    conn: Connection, request: WorkClaimRequest, claim_lane: str, max_recovered: int
-) -> list[Record]:
-    """Recover work items whose leases have expired or, if there are none, claim new items for a worker.
-
-    Recovery requeues or fails up to `max_recovered` items; pass 0 to skip it. Returns the rows of the
-    recovered or claimed items.
-    """
-    statement = _CLAIM_WITH_LIMITS if request.limits else _CLAIM
-    return await query.fetch_records(conn, statement, **_build_parameters(request, claim_lane, max_recovered))
+    return await parking.park_failing(conn, CLAIM_LOOP, candidates, claim_only)
 
 
-def _build_parameters(request: WorkClaimRequest, claim_lane: str, max_recovered: int) -> dict[str, object]:
+def _build_parameters(request: WorkClaimRequest, claim_lane: str) -> dict[str, object]:
     limit = max(0, min(request.capacity[claim_lane], MAX_CLAIM_SIZE))
+    due_kinds = request.list_due_kinds()
     return {
         "worker": request.worker,
         "limit": limit,
         "candidates": 2 * limit + _EXTRA_CANDIDATES,
         "kinds": list(request.leases),
-        "leases": list(request.leases.values()),
+        "due_kinds": due_kinds,
+        "leases": [request.leases[kind] for kind in due_kinds],
         "rules": request.limits,
         "queues": eligible_queues(claim_lane, request.queues),
         "is_prefetch": request.is_prefetch,
@@ -328,66 +303,9 @@ def _build_parameters(request: WorkClaimRequest, claim_lane: str, max_recovered:
         "recent_queues": request.recent_queues,
         "only": request.only,
         "overridden": request.overridden,
-        "grace": GRACE,
-        "max_recovered": max_recovered,
+        "horizon": request.horizon,
+        "min_set_aside": lines.MIN_SET_ASIDE,
     }
-
-
-def _recovery_event(row: Record) -> Envelope:
-    if row["status"] == WorkStatus.FAILED:
-        return events.item_failed(row, row["reason"], f"work.{row['reason']}")
-    return events.item_released(row, AttemptOutcome.EXPIRED)
-
-
-# Leases of all queues count, because every claim recovers them all. The limits on `run_after` let a skip scan
-# of work_items_runnable pass over each queue's delayed items.
-def _next_due_sql(*, has_limits: bool) -> str:
-    is_waiting = f"""
-{runnable_sql("w")} AND w.lane = ANY($queues::text[]) AND {_is_eligible_sql(has_limits)} AND NOT (
-  w.losses >= {_SUSPECT_LOSSES} AND EXISTS (
-    SELECT FROM work_items w
-    WHERE {running_sql("w")} AND w.losses >= {_SUSPECT_LOSSES} AND w.worker = $worker))"""
-    return f"""
-WITH successors AS MATERIALIZED ({successors_sql("$worker")}){f", {limits.USAGE}" if has_limits else ""}
-SELECT CASE
-  WHEN EXISTS (SELECT 1 FROM work_items w WHERE {is_waiting} AND w.run_after <= statement_timestamp())
-  THEN interval '0'
-  ELSE least(
-    {limits.NEXT_CHECK if has_limits else "NULL"},
-    (SELECT min(w.run_after) FROM work_items w
-     WHERE {is_waiting} AND w.run_after <= statement_timestamp() + $horizon::interval),
-    (SELECT min(w.lease_expires_at) FROM work_items w
-     WHERE {running_sql("w")} AND {_IS_NOT_PARKED}) + $grace::interval
-  ) - statement_timestamp()
-END
-"""
-
-
-_NEXT_DUE: Final = _next_due_sql(has_limits=False)
-_NEXT_DUE_WITH_LIMITS: Final = _next_due_sql(has_limits=True)
-
-
-async def time_until_due(
-    conn: Connection,
-    worker: str,
-    claim_lane: str,
-    kinds: Sequence[str],
-    *,
-    horizon: timedelta,
-    queues: Sequence[str] = tuple(ClaimLane),
-    rules: Sequence[Mapping[str, object]] = (),
-    overridden: Sequence[str] = (),
-) -> timedelta | None:
-    """Return the time until this worker can next claim a work item, or None if no item is expected.
-
-    The result is zero or negative if an item is due now, although another worker may claim it first. Items
-    that are delayed by more than `horizon` are ignored, so that the cost does not grow with their number.
-    """
-    due: timedelta | None = await query.fetch_value(
-        conn, _NEXT_DUE_WITH_LIMITS if rules else _NEXT_DUE, queues=eligible_queues(claim_lane, queues),
-        kinds=list(kinds), grace=GRACE, worker=worker, horizon=horizon, rules=rules, overridden=overridden,
-    )  # fmt: skip
-    return due
 
 
 # Reads one entry of work_items_runnable per queue.

@@ -30,7 +30,7 @@ rules AS MATERIALIZED (
   SELECT r.*, kind FROM rules r, unnest(r.kinds) AS kind
 ), used AS MATERIALIZED (
   SELECT u.workspace_id, r.name, CASE WHEN r.is_keyed THEN coalesce(u.limit_key, 0) ELSE 0 END AS limit_key,
-    min(u.expires_at) AS expires_at,
+    CASE WHEN count(u.expires_at) >= r.rate THEN min(u.expires_at) END AS rate_frees_at,
     least(r.concurrency - count(*) + count(u.expires_at), r.rate - count(u.expires_at)) AS free
   FROM rules r, LATERAL (
     SELECT workspace_id, limit_key, NULL::timestamptz AS expires_at FROM work_items w
@@ -44,28 +44,27 @@ rules AS MATERIALIZED (
   ) AS u
   GROUP BY 1, 2, 3, r.concurrency, r.rate
 ), exhausted AS MATERIALIZED (
-  SELECT u.workspace_id, m.kind, m.is_keyed, u.limit_key FROM used u JOIN members m USING (name)
-  WHERE u.free <= 0
+  SELECT u.workspace_id, m.kind, m.is_keyed, u.limit_key, u.rate_frees_at
+  FROM used u JOIN members m USING (name) WHERE u.free <= 0
 )
 """
+
+IS_KIND_FULL: Final = (
+    "(w.workspace_id, w.kind) IN (SELECT workspace_id, kind FROM exhausted WHERE NOT is_keyed)"
+)
+IS_KEY_FULL: Final = """(w.workspace_id, w.kind, coalesce(w.limit_key, 0))
+  IN (SELECT workspace_id, kind, limit_key FROM exhausted WHERE is_keyed)"""
+IS_ORDERED: Final = "(w.limit_key IS NOT NULL AND w.kind IN (SELECT kind FROM members WHERE is_ordered))"
+MAX_OF_KEY: Final = "(SELECT min(least(m.concurrency, m.rate)) FROM members m WHERE m.kind = w.kind)"
 
 # In an ordered group, only the first item of a key may start. Ids ascend in the order of enqueuing.
 # The first unfinished item at or after `w`'s key has that key, because `w` does. With `=`, the planner could
 # read the primary key instead. Index: work_items_order.
-HAS_CAPACITY: Final = """
-CASE
-  WHEN (w.workspace_id, w.kind) IN (SELECT workspace_id, kind FROM exhausted WHERE NOT is_keyed) THEN false
-  WHEN (w.workspace_id, w.kind, coalesce(w.limit_key, 0))
-    IN (SELECT workspace_id, kind, limit_key FROM exhausted WHERE is_keyed) THEN false
-  WHEN w.limit_key IS NOT NULL AND w.kind IN (SELECT kind FROM members WHERE is_ordered)
-    THEN w.id = (
-      SELECT e.id FROM work_items e
-      WHERE e.limit_key IS NOT NULL AND e.ended_at IS NULL
-        AND (e.limit_key, e.workspace_id, e.kind) >= (w.limit_key, w.workspace_id, w.kind)
-      ORDER BY e.limit_key, e.workspace_id, e.kind, e.id LIMIT 1)
-  ELSE true
-END
-"""
+FIRST_OF_KEY: Final = """(
+  SELECT e.id FROM work_items e
+  WHERE e.limit_key IS NOT NULL AND e.ended_at IS NULL
+    AND (e.limit_key, e.workspace_id, e.kind) >= (w.limit_key, w.workspace_id, w.kind)
+  ORDER BY e.limit_key, e.workspace_id, e.kind, e.id LIMIT 1)"""
 
 # The claim's candidates, without those that exceed the capacity of any of their groups. A candidate that one
 # rule rejects still counts toward the others, so the next claim may find more.
@@ -95,15 +94,17 @@ started AS (
 )
 """
 
-# The end of an item wakes only its own worker, so the others check a full group every second.
+# The end of an item wakes only its own worker, so the others check every second while all places are taken.
 NEXT_CHECK: Final = """
-(SELECT min(least(expires_at, statement_timestamp() + interval '1 s')) FROM used WHERE free <= 0)
+(SELECT min(coalesce(e.rate_frees_at, statement_timestamp() + interval '1 s')) FROM exhausted e
+ WHERE k.has_backlog AND e.kind = k.kind)
 """
 
 _FIND_LIMITED: Final = f"""
 WITH {USAGE}
 SELECT w.id FROM work_items w
-WHERE w.workspace_id = $workspace_id AND w.id = ANY($item_ids::uuid[]) AND NOT {HAS_CAPACITY}
+WHERE w.workspace_id = $workspace_id AND w.id = ANY($item_ids::uuid[])
+  AND ({IS_KIND_FULL} OR {IS_KEY_FULL} OR {IS_ORDERED} AND w.id <> {FIRST_OF_KEY})
 """
 
 _TRY_LOCKS: Final = "SELECT name FROM unnest($1::text[]) AS name WHERE NOT " + locks.try_lock_sql(
@@ -114,7 +115,7 @@ _TRY_LOCKS: Final = "SELECT name FROM unnest($1::text[]) AS name WHERE NOT " + l
 def build_rules(kinds: Collection[AnyKind]) -> list[dict[str, Any]]:
     """Return the rows of `rules` for the kinds' own and shared limits."""
     rules = [
-        _build_rule(kind, name=kind.name, kinds=[kind.name], is_keyed=True, is_ordered=kind.ordered)
+        _build_rule(kind, name=kind.name, kinds=[kind.name], is_keyed=bool(kind.per), is_ordered=kind.ordered)
         for kind in kinds
         if kind.concurrency or kind.rate
     ]
@@ -138,9 +139,10 @@ async def lock_limited_kinds(conn: Connection, request: WorkClaimRequest) -> Wor
     """
     busy = await query.fetch_values(conn, _TRY_LOCKS, [rule["name"] for rule in request.limits])
     skipped = {kind for rule in request.limits if rule["name"] in busy for kind in rule["kinds"]}
-    leases = {kind: lease for kind, lease in request.leases.items() if kind not in skipped}
     return replace(
-        request, leases=leases, limits=[rule for rule in request.limits if rule["name"] not in busy]
+        request,
+        due_kinds=[kind for kind in request.list_due_kinds() if kind not in skipped],
+        limits=[rule for rule in request.limits if rule["name"] not in busy],
     )
 
 

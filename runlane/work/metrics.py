@@ -6,7 +6,7 @@ from typing import Final
 from prometheus_client.core import GaugeMetricFamily
 
 from runlane.db.connection import Connection
-from runlane.work.states import has_paused_run_sql, runnable_sql, running_sql
+from runlane.work.states import find_pause_sql, runnable_sql, running_sql
 from runlane_sdk.kinds import ClaimLane
 
 _HELP: Final = {
@@ -20,7 +20,7 @@ _HELP: Final = {
 # Indexes: work_items_runnable, work_items_leases.
 _COUNTS: Final = f"""
 WITH live AS (
-  SELECT lane, aged, CASE WHEN {has_paused_run_sql("w")} THEN interval '0'
+  SELECT lane, aged, CASE WHEN {find_pause_sql("w")} IS NOT NULL THEN interval '0'
     ELSE statement_timestamp() - greatest(run_after, created_at) END AS waited
   FROM work_items w WHERE {runnable_sql("w")}
   UNION ALL

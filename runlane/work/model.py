@@ -92,6 +92,11 @@ class WorkClaimRequest:
     only: Sequence[UUID] | None = None  # If set, no other item is claimed or recovered.
     may_recover: bool = True  # Whether to requeue the items whose leases have expired.
     recent_queues: tuple[str, ...] = ()  # Like `recent_workspaces`. Each is a `queue_key`.
+    due_kinds: Sequence[str] | None = None  # If set, the other kinds only count toward a workspace's share.
+    horizon: timedelta = timedelta(seconds=30)  # Items that are delayed for longer have no due time.
+
+    def list_due_kinds(self) -> Sequence[str]:
+        return list(self.leases) if self.due_kinds is None else self.due_kinds
 
 
 def queue_key(workspace_id: UUID, queue: str) -> str:
@@ -129,6 +134,7 @@ class ClaimedItem:
     lease_expires_at: datetime
     created_at: datetime
     snoozes: int = 0
+    losses: int = 0
     release: str | None = None
     """That of the worker."""
 

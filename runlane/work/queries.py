@@ -36,8 +36,8 @@ from runlane.work.states import (
     ENDED,
     WorkStatus,
     count_attempts_sql,
+    find_pause_sql,
     has_no_predecessor_sql,
-    has_paused_run_sql,
     is_held_sql,
     is_snoozed_sql,
     is_step_item_sql,
@@ -304,7 +304,7 @@ _RELEASE_HINT: Final = " has stopped responding. If it is dead, run: runlane wor
 ITEM_WARNING: Final = case(
     (IS_STALLED, "Its worker" + _RELEASE_HINT + work_items.c.worker),
     (work_items.c.status != WorkStatus.RUNNABLE, None),
-    (text(has_paused_run_sql("work_items")), "Its run is paused. " + _RESUME_HINT),
+    (text(f"{find_pause_sql('work_items')} IS NOT NULL"), "Its run is paused. " + _RESUME_HINT),
     (query.any_of(work_items.c.kind, list(BUILT_IN)), None),
     (text(is_held_sql("work_items.workspace_id")), "Paused after a restore. See: runlane policy pause list"),
     (
@@ -559,7 +559,7 @@ SELECT DISTINCT due.kind, due.lane AS queue, EXISTS ({_SERVING}) AS is_loaded
 FROM (
   SELECT DISTINCT w.workspace_id, w.kind, w.lane FROM work_items w
   WHERE {runnable_sql("w")} AND greatest(w.run_after, w.created_at) < statement_timestamp() - $1::interval
-    AND {has_paused_run_sql("w")} IS NOT TRUE
+    AND {find_pause_sql("w")} IS NULL
 ) due
 WHERE NOT EXISTS ({_SERVING} AND (k.lanes = '{{}}' OR due.lane = ANY (k.lanes)))
   AND NOT (due.kind = ANY ($2::text[]) AND EXISTS (

@@ -10,6 +10,7 @@ from typing import Final, Literal
 
 from runlane.core.names import RUN_PREFIX
 from runlane.core.state_machine import StateMachine, source_statuses_sql
+from runlane.db.parking import Loop
 from runlane_sdk.errors import Skip
 from runlane_sdk.snoozes import SnoozeLimitReached
 
@@ -69,6 +70,9 @@ GRACE: Final = timedelta(seconds=60)
 MAX_LOSSES: Final = 3
 """An item is quarantined after this many worker incarnations in a row have let its lease expire."""
 
+CLAIM_LOOP: Final = Loop("work claims")
+"""Parks the items that can be neither claimed nor recovered."""
+
 QUARANTINED: Final = "quarantined"
 """Failure reason of an item that appears to crash its workers."""
 
@@ -126,17 +130,17 @@ def is_held_sql(workspace: str) -> str:
     return f"({workspace} = ANY(ARRAY({paused})) OR (SELECT runlane_is_unchecked()))"
 
 
-def has_paused_run_sql(item: str) -> str:
-    """Build the condition that an item has the label of a run, and that the run or its toolset is paused.
+def find_pause_sql(item: str) -> str:
+    """Build the pause that holds an item with the label of a run: `runs` for all, the label for one, or null.
 
-    It is null for an item without a label. The pauses are read once per statement, and only for such labels.
+    The pauses are read once per statement, and only for such labels.
     """
     active = "FROM pauses WHERE resumed_at IS NULL"
     runs = f"SELECT workspace_id || '{RUN_PREFIX}' || run_id {active} AND run_id IS NOT NULL"
     workspaces = f"SELECT workspace_id {active} AND toolset = 'workflow'"
-    return f"""({item}.label LIKE '{RUN_PREFIX}________-____-____-____-____________' AND (
-  {item}.workspace_id = ANY(ARRAY({workspaces}))
-  OR {item}.workspace_id || {item}.label = ANY(ARRAY({runs}))))"""
+    return f"""(CASE WHEN {item}.label LIKE '{RUN_PREFIX}________-____-____-____-____________' THEN CASE
+  WHEN {item}.workspace_id = ANY(ARRAY({workspaces})) THEN 'runs'
+  WHEN {item}.workspace_id || {item}.label = ANY(ARRAY({runs})) THEN {item}.label END END)"""
 
 
 def is_step_item_sql(item: str) -> str:

@@ -66,6 +66,7 @@ work_items = table(
     nullable("snoozed_attempt", sa.Integer),  # The claim that ended with the latest of those snoozes.
     nullable("snoozed_since", Timestamp),  # The time of the first of those snoozes.
     nullable("release", sa.Text),  # That of the worker that claimed it last.
+    required("blocker", sa.Text, default="''"),  # See `runlane.work.lines`.
     sa.PrimaryKeyConstraint("workspace_id", "id"),
     index("work_items_unseen", "id", where=IS_UNSEEN),
     index("work_items_key", "workspace_id, key", where="key IS NOT NULL", unique=True),
@@ -77,7 +78,7 @@ work_items = table(
     index("work_items_lost", "losses", where="losses > 0 AND ended_at IS NULL"),
     index(
         "work_items_runnable",
-        "lane, workspace_id, priority DESC, run_after, id",
+        "lane, kind, blocker, workspace_id, priority DESC, run_after, id",
         where="ended_at IS NULL AND lease_expires_at IS NULL AND open_deps = 0",
     ),
     index(

@@ -7,7 +7,7 @@ affected runs, so that it takes effect at once.
 
 A pause with a scope covers single jobs instead of whole steps, so `blackouts` applies it like a window.
 Tasks, waits and approvals scan nothing, so only a pause of their run or of their toolset holds them back.
-The work queue then claims none of their items (see `runlane.work.states.has_paused_run_sql`).
+The work queue then claims none of their items (see `runlane.work.states.find_pause_sql`).
 The pause of a run is copied to its open descendants, so that no query has to walk up to their ancestors.
 The pause after a restore holds them and intrusive scans. The work queue and the deliveries obey it too.
 """
@@ -40,7 +40,7 @@ from runlane.registry.lifecycle import run_links
 from runlane.registry.lifecycle.pending_reason import PauseLevel
 from runlane.registry.policies import blackouts
 from runlane.registry.policies.coverage import resolve_coverage
-from runlane.work.enqueue import NOTIFY_WORKERS
+from runlane.work.announcements import NOTIFY_WORKERS
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET
 
 QUOTA: Final = Quota("pause", pauses, 100)

@@ -27,7 +27,7 @@ from runlane.registry.definitions import service as definitions
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.releases import stored
 from runlane.registry.releases.model import Declaration, Release
-from runlane.work.enqueue import NOTIFY_WORKERS
+from runlane.work.announcements import NOTIFY_WORKERS
 from runlane_sdk._transport.protocol import WorkflowSpec
 
 LOOP: Final = parking.Loop("workflow registrations")

@@ -152,7 +152,7 @@ class BatchCompleter:
             await parking.park(conn, _LOOP, item.claimed.id, error)
 
     def _close(self, item: InFlightItem) -> None:
-        item.result = None
+        item.has_succeeded, item.result = isinstance(item.result, AttemptSuccess), None
         self._waiting.pop(item, None)
         self._on_done(item)
 

@@ -67,6 +67,7 @@ class InFlightItem:
     is_interrupted: bool = False  # The handler was asked to stop, because the worker is stopping or cut off.
     progress: dict[str, object] | None = None  # The latest report, until it is written.
     result: AttemptReport | None = None  # Cleared once it is written.
+    has_succeeded: bool = False  # Its last result was a success.
     seconds: float = 0.0  # The handler's run time.
     reported_usage: Mapping[str, float] = field(default_factory=dict)  # The handler's totals.
     saved_usage: Mapping[str, float] = field(default_factory=dict)  # Its totals when they were last stored.

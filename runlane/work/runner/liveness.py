@@ -20,10 +20,8 @@ from runlane.core.files import create_ignored_folder
 from runlane.db import parking, query
 from runlane.db.connection import Connection, Pool
 from runlane.db.tables import work_items
-from runlane.work.claims import claim_items
+from runlane.work.expired_leases import recover_expired
 from runlane.work.leases import expire_leases
-from runlane.work.model import WorkClaimRequest
-from runlane_sdk.kinds import ClaimLane
 
 log = structlog.get_logger(__name__)
 
@@ -95,8 +93,7 @@ async def _requeue(conn: Connection, worker: str) -> None:
     """Recover a dead worker's expired items now, even while `OutageWatch` holds back all other recovery."""
     held = select(work_items.c.id).filter_by(worker=worker).where(work_items.c.lease_expires_at.is_not(None))
     item_ids = await query.fetch_values(conn, held)
-    # A claim without capacity only recovers.
-    await claim_items(conn, WorkClaimRequest(worker, {ClaimLane.GENERAL: 0}, {}, only=item_ids))
+    await recover_expired(conn, item_ids)
 
 
 async def watch_for_dead_workers(pool: Pool, folder: Path) -> None:

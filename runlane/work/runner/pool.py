@@ -24,8 +24,8 @@ _RESTART_DELAYS: Final = (timedelta(milliseconds=100), timedelta(seconds=5))
 class ProcessPool[ProcessT: ChildProcess]:
     """A pool of reusable processes that run work item handlers. The caller limits how many are in use.
 
-    `is_available` is False while processes fail to start, and `start_error` then says why. `on_available` is
-    called when one starts successfully again.
+    `is_available` is False while processes fail to start, and `start_error` then says why. `on_change` is
+    called when that begins or ends.
     """
 
     def __init__(
@@ -34,13 +34,13 @@ class ProcessPool[ProcessT: ChildProcess]:
         program: Program,
         limits: ProcessLimits,
         launcher: Launcher,
-        on_available: Callable[[], None],
+        on_change: Callable[[], None],
     ) -> None:
         self.is_available = True
         self.start_error = ""
         self._program = program
         self._limits = limits
-        self._on_available = on_available
+        self._on_change = on_change
         self._process_class = process_class
         self._launcher = launcher
         self._members: set[ProcessT] = set()
@@ -66,6 +66,7 @@ class ProcessPool[ProcessT: ChildProcess]:
             self._keep_spare()
         elif self.is_available:
             self.is_available = False
+            self._on_change()
             self._recovery = self._spawn(self._recover())
         return started
 
@@ -137,7 +138,7 @@ class ProcessPool[ProcessT: ChildProcess]:
             self.release(child)
         finally:  # After an unexpected error, the next item triggers another start.
             self.is_available = True
-            self._on_available()
+            self._on_change()
 
     def _retire(self, child: ProcessT) -> None:
         self._idle.pop(child, None)

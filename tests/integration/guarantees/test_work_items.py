@@ -172,7 +172,7 @@ async def test_worker_recovers_and_releases_an_item_together_with_its_event(
     async with work_runner.executor() as executor:
         await work_runner.queue.expire_leases()
         async with unchanged(pool, *TABLES), crash_after_event("work_item.released"):
-            await executor._claim("general")
+            await executor.claim("general")
         async with unchanged(pool, *TABLES), crash_after_event("work_item.released"):
             await executor._release(InFlightItem(claimed, DEFAULT_LEASE, AttemptLimits()))
 

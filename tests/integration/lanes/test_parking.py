@@ -556,7 +556,8 @@ async def test_item_that_cannot_be_claimed_or_recovered_holds_up_no_other(
             assert [await executor.claim("general") for _ in range(2)] == [0, 1]
             await work_runner.wait_for_status(good, "done")
         assert await site.list_parked() == [str(bad)]
-        assert await executor._time_until_due("general") > timedelta(0)
+        assert await executor.claim("general") == 0
+        assert executor._agendas["general"].find_delay() > timedelta(0)
 
         await site.pool.execute("UPDATE parked_units SET retry_at = now()")
         await executor.claim("general")

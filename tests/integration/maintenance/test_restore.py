@@ -12,13 +12,13 @@ from runlane.maintenance.restore import hold_work, release_work
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause, is_paused_sql
 from runlane.settings import Settings
-from runlane.work.claims import claim_items, time_until_due
+from runlane.work.claims import claim_items
 from runlane.work.model import WorkClaimRequest
 from runlane.workspaces import members, sessions
 from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.bus.delivery_harness import UNREACHABLE_URL, cancelled, open_delivery_harness
 from tests.support.factories import insert_pending_run, insert_session
-from tests.support.work.work_queue_harness import KIND, QueueHarness, another_workspace, item
+from tests.support.work.work_queue_harness import KIND, QueueHarness, another_workspace, item, time_until_due
 
 pytestmark = pytest.mark.integration
 

@@ -283,7 +283,7 @@ async def test_release_resets_the_loss_count(queue: QueueHarness) -> None:
 async def test_expired_leases_are_recovered_in_chunks(
     queue: QueueHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runlane.work.claims.MAX_RECOVERED_PER_CLAIM", 4)
+    monkeypatch.setattr("runlane.work.expired_leases.MAX_RECOVERED", 4)
     await queue.add(*(item(n) for n in range(10)))
     await queue.claim(10, "dead")
     await queue.expire_leases()

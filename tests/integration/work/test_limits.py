@@ -10,7 +10,7 @@ import pytest
 
 from runlane.db.connection import Pool, open_pool
 from runlane.work.applications import register_kinds
-from runlane.work.claims import claim_items, time_until_due
+from runlane.work.claims import claim_items
 from runlane.work.limits import build_rules
 from runlane.work.model import ClaimedItem, WorkClaimRequest, build_item
 from runlane.work.registry import load_kinds
@@ -28,6 +28,7 @@ from tests.support.work.work_queue_harness import (
     another_workspace,
     claimed_ids,
     item,
+    time_until_due,
 )
 
 pytestmark = pytest.mark.integration
@@ -64,6 +65,7 @@ async def test_full_key_holds_up_no_other_key_kind_or_workspace(
     )
     await (await another_workspace(pool)).add(*[item("workspace", limit_key="1")] * 3)
 
+    limit = limit | {"per": "n"}
     claimed = await claim_all(pool, **limit)
 
     assert Counter(each.payload["n"] for each in claimed) == {"busy": 2, "key": 1, "kind": 3, "workspace": 2}
@@ -71,7 +73,10 @@ async def test_full_key_holds_up_no_other_key_kind_or_workspace(
         due = await time_until_due(
             conn, "w1", "general", [KIND], horizon=timedelta(1), rules=request(**limit).limits
         )
-    assert due == timedelta(seconds=1)
+    if "rate" in limit:  # Only time makes room.
+        assert timedelta(seconds=30) < due <= timedelta(hours=1)
+    else:
+        assert due == timedelta(seconds=1)
 
 
 async def test_capacity_returns_when_an_item_ends_or_its_worker_is_lost(

@@ -10,6 +10,7 @@ from collections.abc import Coroutine, Iterator, Sequence
 from dataclasses import replace
 from itertools import product
 from typing import Any, Final
+from unittest import mock
 from uuid import UUID
 
 import pytest
@@ -26,7 +27,8 @@ from hypothesis.stateful import (
 from runlane.core.errors import Conflict, Invalid
 from runlane.db.connection import Connection, Pool, encode_json, open_pool
 from runlane.maintenance.invariants import INVARIANTS, InvariantTiming
-from runlane.work.claims import PLANNER_SETTINGS, claim_items
+from runlane.work import lines
+from runlane.work.claims import PLANNER_SETTINGS, claim
 from runlane.work.limits import build_rules
 from runlane.work.model import ClaimedItem, NewItem, WorkClaimRequest, queue_key
 from runlane.work.states import GRACE
@@ -386,7 +388,10 @@ class LimitedWorkQueue(WorkQueue):
         async def run(conn: Connection) -> list[ClaimedItem]:
             leases = {name: LEASES[name] for name in LOADED[worker]}
             rules = build_rules([LIMITED[name] for name in leases])
-            return await claim_items(conn, WorkClaimRequest(worker, capacity, leases, limits=rules))
+            with mock.patch.object(lines, "MIN_SET_ASIDE", 1):
+                found = await claim(conn, WorkClaimRequest(worker, capacity, leases, limits=rules))
+                await lines.set_aside(conn, found.obstructed, rules)
+            return found.items
 
         def agrees(model: QueueModel, claimed: list[ClaimedItem], free: set[UUID]) -> bool:
             model.recover(free)

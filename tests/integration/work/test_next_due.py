@@ -6,10 +6,9 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.work.claims import time_until_due
 from runlane.work.states import GRACE
 from runlane_sdk.kinds import DEFAULT_LEASE
-from tests.support.work.work_queue_harness import KIND, OTHER_KIND, QueueHarness, item
+from tests.support.work.work_queue_harness import KIND, OTHER_KIND, QueueHarness, item, time_until_due
 
 pytestmark = pytest.mark.integration
 

@@ -1,5 +1,6 @@
 """Work queue statements use their intended indexes on large tables."""
 
+import re
 from collections.abc import AsyncIterator, Mapping
 from datetime import UTC, datetime, timedelta
 from uuid import UUID, uuid4
@@ -13,9 +14,9 @@ from runlane.db.pagination import PageRequest
 from runlane.db.query import fetch_records
 from runlane.local.embedded.supervisor import Stack
 from runlane.settings import Settings
-from runlane.work import claims, completion, dead_letters, enqueue, leases, metrics, sweeps
+from runlane.work import claims, completion, dead_letters, enqueue, expired_leases, leases, metrics, sweeps
 from runlane.work import queries as work_queries
-from runlane.work.model import ItemSelector
+from runlane.work.model import ItemSelector, WorkClaimRequest
 from runlane.work.states import WorkStatus
 from tests.support.databases import Database, DatabaseRecycler, populated_recycler
 from tests.support.factories import insert_workspace
@@ -98,12 +99,10 @@ async def crowded(pool: Pool) -> UUID:
 
 
 QUEUES = ["extraction", "general"]
-CLAIM = {
-    "worker": "w", "limit": 16, "kinds": [KIND], "leases": [timedelta(seconds=300)], "candidates": 40,
-    "grace": timedelta(0), "max_recovered": 10, "queues": QUEUES, "is_prefetch": False,
-    "recent_workspaces": (), "recent_queues": (), "only": None, "overridden": (),
-}  # fmt: skip
-NEXT_DUE = CLAIM | {"queues": ["general"], "horizon": timedelta(seconds=5)}
+CLAIM = claims._build_parameters(
+    WorkClaimRequest("w", {"general": 16}, {KIND: timedelta(seconds=300)}, queues=QUEUES), "general"
+)
+NEXT_DUE = CLAIM | {"limit": 0, "queues": ["general"], "horizon": timedelta(seconds=5)}
 
 
 async def test_claim_reads_only_the_head_of_each_queue(pool: Pool, crowded: UUID) -> None:
@@ -137,7 +136,7 @@ async def test_claim_cost_does_not_grow_with_the_backlog(
 
 
 async def test_first_item_of_a_key_is_found_by_index(pool: Pool, crowded: UUID) -> None:
-    found = await plan(pool, claims._CLAIM_WITH_LIMITS, **CLAIM, rules=[])
+    found = await plan(pool, claims._CLAIM_WITH_LIMITS, **CLAIM)
 
     assert "work_items_order on work_items e" in found
     assert "work_items_pkey on work_items e" not in found
@@ -145,13 +144,13 @@ async def test_first_item_of_a_key_is_found_by_index(pool: Pool, crowded: UUID) 
 
 
 async def test_recovery_and_archiving_use_their_indexes(pool: Pool, crowded: UUID) -> None:
-    recovery = await plan(pool, claims._CLAIM, **CLAIM)
+    recovery = await plan(pool, expired_leases._RECOVER, grace=timedelta(0), limit=10, only=None)
     archival = await plan(pool, sweeps._FIND_ARCHIVABLE, days=0, after=uuid4(), limit=10) + await plan(
         pool, sweeps._ARCHIVE, days=0, ids=[uuid4()]
     )
 
     assert "work_items_leases" in recovery
-    assert "work_items_lost" in recovery
+    assert "work_items_lost" in await plan(pool, claims._CLAIM, **CLAIM)
     assert "work_items_archival" in archival
     assert "Seq Scan on work_items" not in recovery + archival
 
@@ -169,7 +168,7 @@ async def test_next_due_cost_does_not_grow_with_delayed_items(
     await pool.execute("UPDATE work_items SET run_after = now() + interval '1 day' WHERE status = 'runnable'")
     await pool.execute("VACUUM ANALYZE work_items")
     async with await open_pool(database.system, size=1, planner=claims.PLANNER_SETTINGS) as own:
-        before = await blocks_read(own, claims._NEXT_DUE, **NEXT_DUE)
+        before = await blocks_read(own, claims._CLAIM, **NEXT_DUE)
         await pool.execute(
             """INSERT INTO work_items (workspace_id, kind, lane, status, priority, run_after)
                SELECT $1, $2, 'general', 'runnable', 5, now() + n * interval '1 minute'
@@ -177,17 +176,18 @@ async def test_next_due_cost_does_not_grow_with_delayed_items(
             crowded, KIND, 8 * BACKLOG,
         )  # fmt: skip
 
-        assert await blocks_read(own, claims._NEXT_DUE, **NEXT_DUE) < 2 * before
+        assert await blocks_read(own, claims._CLAIM, **NEXT_DUE) < 2 * before
 
 
 async def test_next_due_query_uses_only_partial_indexes(database: Database, crowded: UUID) -> None:
     async with await open_pool(database.system, size=1, planner=claims.PLANNER_SETTINGS) as own:
-        found = await plan(own, claims._NEXT_DUE, **NEXT_DUE)
+        found = await plan(own, claims._CLAIM, **NEXT_DUE)
 
     assert "work_items_runnable" in found
     assert "work_items_leases" in found
     assert "Seq Scan on work_items" not in found
-    assert "work_items_pkey on work_items w" not in found  # Only a predecessor is looked up by its id.
+    for line in re.findall(r"work_items_pkey on work_items .*\n.*", found):
+        assert " (id = " in line
 
 
 async def test_worker_operations_use_the_primary_key(pool: Pool, crowded: UUID) -> None:

@@ -103,7 +103,7 @@ class ChaosRun:
 async def test_concurrent_operations_complete_each_item_exactly_once(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runlane.work.claims.GRACE", timedelta(0))
+    monkeypatch.setattr("runlane.work.expired_leases.GRACE", timedelta(0))
     chaos = ChaosRun(QueueHarness(pool, workspace_id))
 
     await asyncio.gather(

@@ -9,10 +9,11 @@ from uuid import UUID
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool, encode_json
 from runlane.work.admin import cancel_items, retry_item
-from runlane.work.claims import claim_items
+from runlane.work.claims import claim, claim_items
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.enqueue import enqueue
+from runlane.work.expired_leases import time_until_recovery
 from runlane.work.leases import confirm_stops, release_leases, renew_leases
 from runlane.work.model import (
     AttemptFailure,
@@ -170,3 +171,15 @@ async def another_workspace(pool: Pool) -> QueueHarness:
 
 def claimed_ids(claimed: Sequence[ClaimedItem]) -> list[UUID]:
     return [claim.ref.id for claim in claimed]
+
+
+async def time_until_due(conn, worker, claim_lane, kinds, *, horizon, rules=()):
+    """Return how long a worker would wait before it asks again for an item or an expired lease."""
+    leases = dict.fromkeys(kinds, timedelta(minutes=1))
+    request = WorkClaimRequest(
+        worker, {claim_lane: 0}, leases, limits=rules, may_recover=False, horizon=horizon
+    )
+    async with conn.transaction():
+        delays = [each.due_in for each in (await claim(conn, request)).outlooks.values()]
+    delays.append(await time_until_recovery(conn))
+    return min((each for each in delays if each is not None), default=None)

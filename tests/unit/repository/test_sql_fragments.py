@@ -48,7 +48,7 @@ EXCEPTIONS = {
         "registry.scan_jobs.subjects._TARGET_OF_ASSET",
         "registry.scan_jobs.web_context._IS_KNOWN",
         "work.applications.replaces_sql",
-        "work.claims._is_eligible_sql",
+        "work.lines.find_blocker_sql",
         "work.release_tasks.is_left_alone_sql",
     },
     "decides which jobs a policy covers": {
@@ -64,6 +64,8 @@ EXCEPTIONS = {
         "registry.fleet.routing._STRANDED",
         "registry.jobs.undo_jobs._EFFECTS",
         "work.changes.UNSEEN_ITEMS",
+        "work.claims._rank_sql",
+        "work.lines.HEADS",
     },
 }
 

@@ -40,8 +40,6 @@ MAX_ROUNDS: Final = 10
 FREQUENT_POLLS: Final = (
     "lanes.relays.outbox.POLL_INTERVAL",
     "lanes.tasks.backlogs.TASK_POLL_INTERVAL",
-    "runlane.work.runner.executor.RESERVED_CHECK_INTERVAL",
-    "runlane.work.runner.executor.SUCCESSOR_WAIT",
 )
 
 

@@ -4,8 +4,11 @@ from datetime import timedelta
 
 import pytest
 
-from runlane.work.claims import time_until_due
+from runlane.db.connection import open_pool
+from runlane.work.claims import PLANNER_SETTINGS
 from tests.support.registry.task_steps import Runs, echo
+from tests.support.work.counting_worker import BACKLOG, CountingWorker
+from tests.support.work.work_queue_harness import item, time_until_due
 
 pytestmark = pytest.mark.integration
 
@@ -37,6 +40,22 @@ async def test_pause_holds_queued_tasks_and_retries_until_it_ends(runs: Runs, is
 
     await runs.caller.http.delete(f"/v1/pauses/{pause['id']}")
     assert len(await runs.claim()) == (3 if is_toolset else 2)
+
+
+@pytest.mark.parametrize("is_toolset", [False, True])
+async def test_claims_do_not_read_paused_items(runs, database, is_toolset):
+    run_id = await runs.start({"a": echo()})
+    pause = await (
+        runs.post("pauses", toolset="workflow") if is_toolset else runs.post(f"runs/{run_id}/pause")
+    )
+    paused = await runs.queue.add(*[item(label=f"run/{run_id}")] * BACKLOG)
+
+    async with await open_pool(database.system, size=1, planner=PLANNER_SETTINGS) as own:
+        worker = CountingWorker(own)
+        await worker.claim()
+        await worker.assert_passes_over_backlog(runs.queue, item())
+        await runs.caller.http.delete(f"/v1/pauses/{pause['id']}")
+        assert [each.id for each in await worker.claim()] == paused[:3]
 
 
 async def test_pauses_of_scans_and_of_other_workspaces_hold_no_task(runs: Runs) -> None:
