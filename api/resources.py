@@ -16,6 +16,7 @@ from api.restore_watch import RestoreWatch
 from api.shares import SharedCapacity
 from api.streaming.feed_hub import FeedHub
 from api.streaming.tail_hub import TailHub
+from api.waits import WaitHub
 from api.worker_protocol.control import ControlHub
 from runlane.alerts.integrations.model import IntegrationKind
 from runlane.alerts.integrations.transports.registry import build_transports
@@ -24,6 +25,7 @@ from runlane.alerts.notifications.feeds import BUS_FEED, NOTIFICATION_FEED
 from runlane.clients.egress_policy import EgressPolicy
 from runlane.clients.storage import Storage
 from runlane.clients.temporal import connect as connect_temporal
+from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.core.errors import Conflict
 from runlane.db.connection import (
@@ -34,12 +36,13 @@ from runlane.db.connection import (
     open_pool,
     workspace_transaction,
 )
+from runlane.db.listener import Handler, listen_forever
 from runlane.registry.inspection.progress import JobCountCache
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import Permission, check_pepper
 
 LISTENER_POOL_SIZE: Final = 3
-"""One connection each for scan workers' control messages, live tails and queue workers' announcements."""
+"""One connection each for control messages and waits, for live tails, and for workers' announcements."""
 MAX_CONCURRENT_DOWNLOADS: Final = 1
 """Concurrent result downloads per process. Each holds the result of a whole batch in memory."""
 MAX_CONCURRENT_UPLOADS: Final = 3
@@ -74,6 +77,7 @@ class Resources:
     pepper: bytes
     keyring: Keyring
     job_counts: JobCountCache
+    waits: WaitHub
     tails: TailHub
     events: FeedHub
     notifications: FeedHub
@@ -148,10 +152,12 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         stack.push_async_callback(listeners.close)
         schema = MigrationCheck(pool)
         temporal = await connect_temporal(settings.temporal, lazy=True)
-        control = ControlHub(pool, listeners)
+        control = ControlHub(pool)
         stack.push_async_callback(control.close)
-        startup = asyncio.create_task(_start_when_migrated(control, schema))
-        stack.callback(startup.cancel)
+        waits = WaitHub()
+        listener = asyncio.create_task(_listen_when_migrated(schema, listeners, control, waits))
+        stack.push_async_callback(asyncio.wait, [listener])
+        stack.callback(listener.cancel)
         tails = TailHub(pool, listeners)
         stack.push_async_callback(tails.close)
         events, notifications = FeedHub(pool, BUS_FEED), FeedHub(pool, NOTIFICATION_FEED)
@@ -175,6 +181,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             pepper,
             keyring,
             JobCountCache(),
+            waits,
             tails,
             events,
             notifications,
@@ -192,6 +199,10 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         )
 
 
-async def _start_when_migrated(control: ControlHub, schema: MigrationCheck) -> None:
+async def _listen_when_migrated(
+    schema: MigrationCheck, listeners: Pool, control: ControlHub, waits: WaitHub
+) -> None:
     await schema.wait()
     await control.start()
+    handlers: dict[str, Handler] = {names.CONTROL_CHANNEL: control.route, names.WAITS_CHANNEL: waits.route}
+    await listen_forever(listeners, handlers, on_connect=waits.wake_all)

@@ -85,6 +85,7 @@ class _Server(uvicorn.Server):
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         resources: Resources = self._app.state.resources
         resources.control.begin_shutdown()
+        resources.waits.begin_shutdown()
         resources.tails.begin_shutdown()
         resources.events.begin_shutdown()
         resources.notifications.begin_shutdown()

@@ -35,7 +35,8 @@ _UNTRACED: Final = (WORKER_ROOT, "/healthz", "/readyz", f"{ROOT}platform/metrics
 class TelemetryMiddleware:
     """Middleware that records metrics and a tracing span for each HTTP request.
 
-    Latency is measured until the response starts, so that long-lived streams do not distort it.
+    Latency is measured until the response starts, and without the time that the request asked to `wait`,
+    so that long-lived requests do not distort it.
     """
 
     def __init__(self, app: ASGIApp) -> None:
@@ -69,7 +70,7 @@ class TelemetryMiddleware:
 def _record(scope: Scope, status: int, duration_s: float, span: Span | None) -> None:
     method, route = scope["method"] if scope["method"] in _METHODS else "OTHER", _get_route(scope)
     _REQUESTS.labels(method, route, status).inc()
-    _SECONDS.labels(method, route).observe(duration_s)
+    _SECONDS.labels(method, route).observe(duration_s - scope.get("state", {}).get("waited_s", 0))
     if span is not None:
         span.update_name(f"{method} {route}")
         span.set_attributes(

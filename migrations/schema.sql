@@ -1461,6 +1461,7 @@ CREATE INDEX job_histories_to_thin ON job_histories USING btree (id) WHERE ((job
 CREATE INDEX job_histories_triggered ON job_histories USING btree (definition_id, closed_at) WHERE ((trigger = 'event'::text) AND (closed_at IS NOT NULL));
 CREATE INDEX job_histories_turns ON job_histories USING btree (workspace_id, concurrency_key, is_queued, id) WHERE ((concurrency_key IS NOT NULL) AND (closed_at IS NULL));
 CREATE INDEX job_histories_unknown ON job_histories USING btree (workspace_id) WHERE (cardinality(unknown_pivots) > 0);
+CREATE TRIGGER notify_waits AFTER UPDATE OF closed_at ON job_histories FOR EACH ROW WHEN (((old.closed_at IS NULL) AND (new.closed_at IS NOT NULL))) EXECUTE FUNCTION runlane_notify_run_change();
 CREATE TRIGGER refuse_worker AFTER UPDATE OF validation ON job_histories FOR EACH ROW WHEN (((new.validation IS DISTINCT FROM old.validation) AND (NOT runlane_awaits_validation(old.id, old.validation)) AND starts_with((SESSION_USER)::text, 'runlane_worker_'::text))) EXECUTE FUNCTION runlane_refuse_worker();
 CREATE TRIGGER store_search_text AFTER INSERT OR UPDATE OF key, name, input, redacted_input ON job_histories FOR EACH ROW EXECUTE FUNCTION runlane_store_search_text();
 ALTER TABLE ONLY job_histories
@@ -3353,6 +3354,7 @@ CREATE INDEX run_steps_retests ON run_steps USING btree (run_id) WHERE ((tool_id
 CREATE INDEX run_steps_tasks ON run_steps USING btree (run_id) WHERE ((task IS NOT NULL) AND (status = 'running'::text));
 CREATE INDEX run_steps_watched ON run_steps USING btree (run_id) WHERE ((task IS NOT NULL) AND (status = 'running'::text) AND is_watched);
 CREATE TRIGGER forget_hosts AFTER UPDATE OF closed_at ON run_steps FOR EACH ROW WHEN ((new.closed_at IS NOT NULL)) EXECUTE FUNCTION runlane_forget_step_hosts();
+CREATE TRIGGER notify_waits AFTER UPDATE OF status ON run_steps FOR EACH ROW WHEN ((old.status <> new.status)) EXECUTE FUNCTION runlane_notify_run_change();
 ALTER TABLE ONLY run_steps
     ADD CONSTRAINT run_steps_tool_id_fkey FOREIGN KEY (tool_id) REFERENCES tools(id);
 ALTER TABLE ONLY run_steps
@@ -4675,6 +4677,7 @@ CREATE INDEX work_items_order ON work_items USING btree (limit_key, workspace_id
 CREATE INDEX work_items_runnable ON work_items USING btree (lane, workspace_id, priority DESC, run_after, id) WHERE ((ended_at IS NULL) AND (lease_expires_at IS NULL) AND (open_deps = 0));
 CREATE INDEX work_items_stopping ON work_items USING btree (stopping_until) WHERE (stopping_until IS NOT NULL);
 CREATE INDEX work_items_unseen ON work_items USING btree (id) WHERE ((label ~~ 'run/%'::text) AND (sign(((((((2 * attempt) - ((lease_expires_at IS NOT NULL))::integer) + failures) + ((ended_at IS NOT NULL))::integer) - seen_version))::double precision) = (1)::double precision));
+CREATE TRIGGER notify_waits AFTER UPDATE ON work_items REFERENCING NEW TABLE AS changed FOR EACH STATEMENT EXECUTE FUNCTION runlane_notify_ended_items();
 CREATE TRIGGER refuse_worker AFTER UPDATE OF status, ended_at, lease_expires_at ON work_items FOR EACH ROW WHEN (((old.ended_at IS NOT NULL) AND (((new.status IS DISTINCT FROM old.status) OR (new.ended_at IS DISTINCT FROM old.ended_at)) OR (new.lease_expires_at IS DISTINCT FROM NULL::timestamp with time zone)) AND starts_with((SESSION_USER)::text, 'runlane_worker_'::text))) EXECUTE FUNCTION runlane_refuse_worker();
 ALTER TABLE ONLY work_items
     ADD CONSTRAINT work_items_workspace_id_fkey FOREIGN KEY (workspace_id) REFERENCES workspaces(id) ON DELETE CASCADE;
@@ -5346,6 +5349,31 @@ CREATE FUNCTION runlane_limit_key(key jsonb) RETURNS bigint
 CREATE FUNCTION runlane_location_applies(location_status text, finding_status text) RETURNS boolean
     LANGUAGE sql IMMUTABLE PARALLEL SAFE
     RETURN ((location_status = 'open'::text) OR (finding_status <> ALL (ARRAY['open'::text, 'confirmed'::text])));
+CREATE FUNCTION runlane_notify_ended_items() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'pg_catalog', 'public', 'pg_temp'
+    AS $$
+DECLARE
+  ids uuid[] := ARRAY(SELECT id FROM changed WHERE ended_at >= transaction_timestamp());
+BEGIN
+  FOR n IN 1..cardinality(ids) BY 200 LOOP
+    PERFORM pg_notify('runlane_waits_' || secret, array_to_string(ids[n:n + 199], ' '))
+    FROM channel_secret;
+  END LOOP;
+  RETURN NULL;
+END $$;
+CREATE FUNCTION runlane_notify_run_change() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'pg_catalog', 'public', 'pg_temp'
+    AS $$
+BEGIN
+  IF TG_TABLE_NAME = 'run_steps' THEN
+    PERFORM pg_notify('runlane_waits_' || secret, NEW.run_id || '/' || NEW.step_id) FROM channel_secret;
+  ELSE
+    PERFORM pg_notify('runlane_waits_' || secret, NEW.id::text) FROM channel_secret;
+  END IF;
+  RETURN NULL;
+END $$;
 CREATE FUNCTION runlane_path(network uuid, value text) RETURNS text
     LANGUAGE plpgsql IMMUTABLE PARALLEL SAFE
     AS $$
@@ -5817,6 +5845,8 @@ GRANT ALL ON FUNCTION runlane_is_unchecked() TO runlane_system;
 GRANT ALL ON FUNCTION runlane_is_unchecked() TO runlane_api;
 GRANT ALL ON FUNCTION runlane_is_unchecked() TO runlane_worker;
 GRANT ALL ON FUNCTION runlane_is_unchecked() TO runlane_member;
+REVOKE ALL ON FUNCTION runlane_notify_ended_items() FROM PUBLIC;
+REVOKE ALL ON FUNCTION runlane_notify_run_change() FROM PUBLIC;
 REVOKE ALL ON FUNCTION runlane_probe_disk() FROM PUBLIC;
 GRANT ALL ON FUNCTION runlane_probe_disk() TO runlane_system;
 REVOKE ALL ON FUNCTION runlane_worker_workspaces() FROM PUBLIC;

@@ -3,15 +3,18 @@
 from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Annotated
+from uuid import UUID
 
-from fastapi import Path, Query, Request
+from fastapi import Depends, Path, Query, Request
 
 from api.dependencies import (
     Access,
     AppResources,
     IdempotencyKey,
     ReadWorkItems,
+    WaitSeconds,
     WriteWorkItems,
+    delay_request,
     idempotent_request,
 )
 from api.problems import problems
@@ -35,6 +38,7 @@ from api.work_items.schemas import (
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.offload import run_in_thread
 from runlane.db import idempotency
+from runlane.db.connection import Connection
 from runlane.db.idempotency import StoredResponse
 from runlane.db.pagination import Page
 from runlane.work import admin, dead_letters, enqueue, queries
@@ -45,6 +49,7 @@ from runlane.work.queries import WorkItem, WorkItemDetail
 from runlane.work.registry import build_payload_validator, load_kinds, require_kind
 from runlane.work.states import WorkStatus
 from runlane.work.workers import list_foreign_steps
+from runlane.workspaces.api_keys import Permission
 
 router = create_router("work items")
 
@@ -142,7 +147,14 @@ async def release_work_items(access: WriteWorkItems, body: ReleaseWorkItemsReque
     return WorkItemsChanged(items=count)
 
 
-@router.get("/work-items/{item_id}", responses=problems(NotFound))
+async def _wait_for_item(request: Request, item_id: ItemPath, wait: WaitSeconds = 0) -> None:
+    async def check(conn: Connection, workspace_id: UUID) -> set[str]:
+        return {str(item_id)} if await queries.is_unfinished(conn, workspace_id, item_id) else set()
+
+    await delay_request(request, Permission.WORK_ITEMS_READ, wait, {str(item_id)}, check)
+
+
+@router.get("/work-items/{item_id}", responses=problems(NotFound), dependencies=[Depends(_wait_for_item)])
 async def get_work_item(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDetail:
     """Get a work item with its history, its dependencies and the items that block it.
 

@@ -15,10 +15,8 @@ from uuid import UUID, uuid4
 import orjson
 import structlog
 
-from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.db.listener import listen_forever
 from runlane.db.parking import report_loop_failure
 from runlane.maintenance.workers import record_replica_health
 from runlane.registry.fleet import presence
@@ -88,12 +86,11 @@ class ControlStream:
 class ControlHub:
     """Manages the open streams that carry control messages, such as cancellations, to scan workers.
 
-    Call `start` before serving requests, and `close` at shutdown.
+    Call `start` before serving requests, `route` with each control message, and `close` at shutdown.
     """
 
-    def __init__(self, pool: Pool, listener_pool: Pool) -> None:
+    def __init__(self, pool: Pool) -> None:
         self._pool = pool
-        self._listener_pool = listener_pool
         self._replica = uuid4().hex
         self._streams: dict[UUID, set[ControlStream]] = {}
         self._grace_timers: dict[UUID, asyncio.Task[None]] = {}
@@ -104,10 +101,7 @@ class ControlHub:
         """When the current series of successful presence updates began."""
 
     async def start(self) -> None:
-        self._loops = [
-            asyncio.create_task(listen_forever(self._listener_pool, {names.CONTROL_CHANNEL: self._route})),
-            asyncio.create_task(self._confirm_forever()),
-        ]
+        self._loops = [asyncio.create_task(self._confirm_forever())]
 
     def begin_shutdown(self) -> None:
         """Close the control streams to all scan workers because this API process is stopping.
@@ -233,7 +227,7 @@ class ControlHub:
             if stream.worker_id not in valid:
                 stream.close()
 
-    async def _route(self, text: str) -> None:
+    async def route(self, text: str) -> None:
         message: object = orjson.loads(text)
         match message:
             case {"kind": "cancel_run", "run": str(run)}:

@@ -41,7 +41,7 @@ from runlane.cli.reports import (
     write_report,
 )
 from runlane.cli.scan_request import ALL_NETWORKS, ScanRequest
-from runlane.cli.watch import POLL_S, grow_poll_delays, open_view
+from runlane.cli.watch import POLL_S, grow_poll_delays, open_view, poll_run
 from runlane.core.addresses import Network, is_network_allowed
 from runlane.local.embedded.state import StackState, prepare_folder
 from runlane.local.embedded.urls import running_environment
@@ -234,12 +234,12 @@ async def _watch(client: ApiClient, run_id: str) -> Json:
     delays = grow_poll_delays()
     try:
         with open_view(is_json=False) as show:
+            run = await asyncio.to_thread(client.get, f"/v1/runs/{run_id}")
             while True:
-                run = await asyncio.to_thread(client.get, f"/v1/runs/{run_id}")
                 show(run)
                 if run["status"] in RUNS.terminal:
                     return run
-                await asyncio.sleep(next(delays))
+                run = await asyncio.to_thread(poll_run, client, run_id, next(delays))
     except BaseException:
         # Runs are durable, so this one would otherwise resume when the installation next starts.
         try:

@@ -76,8 +76,8 @@ def changes(client: ApiClient, run_id: str, timeout_s: float | None) -> Iterator
     deadline = time.monotonic() + timeout_s if timeout_s is not None else None
     before: Json | None = None
     delays = grow_poll_delays()
+    state = client.get(f"/v1/runs/{run_id}")
     while True:
-        state = client.get(f"/v1/runs/{run_id}")
         while state.get("next_id"):
             state = client.get(f"/v1/runs/{state['id']}/latest")
         run_id = str(state["id"])
@@ -86,7 +86,16 @@ def changes(client: ApiClient, run_id: str, timeout_s: float | None) -> Iterator
         before = state
         if state["status"] in _EXIT_CODES or (deadline is not None and time.monotonic() >= deadline):
             return
-        time.sleep(next(delays))
+        state = poll_run(client, run_id, next(delays))
+
+
+def poll_run(client: ApiClient, run_id: str, delay_s: float) -> Json:
+    """Return a run's state after `delay_s`, or as soon as the run has ended."""
+    due_at = time.monotonic() + delay_s
+    state = client.get(f"/v1/runs/{run_id}", {"wait": f"{delay_s:.3f}"})
+    if state["status"] not in _EXIT_CODES or state.get("next_id"):
+        time.sleep(max(0, due_at - time.monotonic()))  # A busy server or a fast loop must not speed this up.
+    return state
 
 
 def grow_poll_delays() -> Iterator[float]:

@@ -61,7 +61,8 @@ WORK_STOPS_CHANNEL: Final = "runlane_work_stops"  # Makes queue workers recheck 
 WORK_KINDS_CHANNEL: Final = "runlane_work_kinds"  # Makes queue workers read the versions of their kinds.
 RELEASES_CHANNEL: Final = "runlane_releases"  # Wakes the API when a queue worker has announced its code.
 WORKERS_CHANNEL: Final = "runlane_workers"  # The id of a scan worker whose row gateways must reload.
-SERVER_CHANNELS: Final = (CONTROL_CHANNEL, TAILS_CHANNEL)
+WAITS_CHANNEL: Final = "runlane_waits"  # Wakes the API's waiting requests. See `api.waits`.
+SERVER_CHANNELS: Final = (CONTROL_CHANNEL, TAILS_CHANNEL, WAITS_CHANNEL)
 """The channels whose messages applications' workers must not read or forge. See `runlane.db.listener`."""
 
 WORKER_ROLE_PREFIX: Final = "runlane_worker_"

@@ -478,6 +478,13 @@ async def get_item(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkI
     )
 
 
+async def is_unfinished(conn: Connection, workspace_id: UUID, item_id: UUID) -> bool:
+    """Return whether an item exists and has not ended."""
+    # As a condition, `ended_at IS NULL` would offer the planner the partial indexes of open items.
+    statement = select(work_items.c.ended_at.is_(None)).filter_by(workspace_id=workspace_id, id=item_id)
+    return any(await query.fetch_values(conn, statement))
+
+
 async def find_by_key(conn: Connection, workspace_id: UUID, key: str) -> list[UUID]:
     """Return the id of the item that holds an idempotency key, or an empty list."""
     item = work_items.c

@@ -5,8 +5,9 @@ import json
 import logging
 import math
 import os
+import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -28,6 +29,7 @@ from runlane_sdk._transport.rest import (
     load_profile,
     parse_sse,
 )
+from runlane_sdk._transport.waits import MAX_POLL_S, MAX_WAITING_REQUESTS, Wait
 from runlane_sdk._values.codec import Codec, to_json
 from runlane_sdk._values.large_values import find_references
 from runlane_sdk._values.round_trip import require_unmasked
@@ -36,7 +38,6 @@ from runlane_sdk._values.values import Fields, dump_fields
 from runlane_sdk.effects import ArgsT, FollowUp, Function, ReleaseKey, ResultT, encode_event
 from runlane_sdk.errors import (
     ApiError,
-    Error,
     EventsMissed,
     InvalidInput,
     NotConfigured,
@@ -54,8 +55,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_MIN_POLL_S: Final = 0.05
-_MAX_POLL_S: Final = 1.0
 MAX_ITEMS_PER_REQUEST: Final = 1_000
 _MAX_REQUEST_BYTES: Final = 512 * 1024
 _UNSUCCESSFUL: Final = ("failed", "cancelled")
@@ -233,6 +232,13 @@ class Client(RestClient):
                 "and RUNLANE_API_KEY or the local installation."
             )
         super().__init__(api_url or "", api_key or "")
+        self._slots_by_process: dict[int, threading.Semaphore] = {}
+
+    @property
+    def _wait_slots(self) -> threading.Semaphore:
+        """Limits this process's waiting requests. A queue worker answers at once, so a task only polls."""
+        count = 0 if self._uses_worker else MAX_WAITING_REQUESTS
+        return self._slots_by_process.setdefault(os.getpid(), threading.Semaphore(count))
 
     @property
     def _uses_worker(self) -> bool:
@@ -367,46 +373,13 @@ class Client(RestClient):
             PermanentError: In a task and without a `timeout`, the item has not started within
                 `MAX_WAIT_FOR_START_S` (`work.not_started`).
         """
-        return next(_sleep_through(self._watch(item_id, timeout))).result
+        watch = _ItemWatch(self, item_id, timeout)
+        return watch.require(Wait(watch.check, timeout, self._wait_slots).run()).result
 
     async def aresult(self, item_id: UUID | str, timeout: float | None = None) -> Any:  # noqa: ASYNC109
-        """The async form of `result`. It uses a thread for each request, and none in between."""
-        steps = self._watch(item_id, timeout)
-        while isinstance(step := await asyncio.to_thread(steps.__next__), timedelta):  # noqa: ASYNC110
-            await asyncio.sleep(step.total_seconds())
-        return step.result
-
-    def _watch(self, item_id: UUID | str, timeout: float | None) -> Iterator[WorkItem | timedelta]:
-        """Yield times to sleep, and then the item once it is done."""
-        start_by = warn_at = time.monotonic() + MAX_WAIT_FOR_START_S
-        explanation = ""
-        for item in _poll(lambda: self.get_item(item_id), timeout):
-            if isinstance(item, timedelta) or item.status == "done":
-                yield item
-                continue
-            subject = f"Item {item.id} ({item.kind})"
-            explanation = item.warning or item.wait_reason or ""
-            if item.warning and time.monotonic() > warn_at:
-                logging.getLogger(__name__).warning("%s is waiting. %s", subject, item.warning)
-                warn_at = math.inf
-            if item.status in _UNSUCCESSFUL:
-                raise WorkFailed.from_item(item)
-            for other in item.blocked_by:
-                if other.status in _UNSUCCESSFUL:
-                    raise WorkFailed(
-                        f"{subject} is blocked by its dependency {other.kind} {other.id}, whose status is "
-                        f"{other.status}.",
-                        item,
-                    )
-            if item.status == "running":
-                start_by = time.monotonic() + MAX_WAIT_FOR_START_S
-            elif self._uses_worker and timeout is None and time.monotonic() > start_by:
-                raise PermanentError(
-                    f"{subject} has not started within {MAX_WAIT_FOR_START_S} s. A waiting task keeps its "
-                    "worker slot. Read the result in a task enqueued with after=[item], or pass a timeout.",
-                    code="work.not_started",
-                )
-        raise TimeoutError(f"Work item {item_id} did not end within {timeout} s. {explanation}".strip())
+        """The async form of `result`. While it waits, it leaves the event loop's executor free."""
+        watch = _ItemWatch(self, item_id, timeout)
+        return watch.require(await Wait(watch.check, timeout, self._wait_slots).arun()).result
 
     def start_run(
         self,
@@ -485,8 +458,8 @@ class Client(RestClient):
         """Return the run `run_id` with its steps, or raise `ApiError` (`run.not_found`)."""
         return self._fetch_run(f"/v1/runs/{run_id}")
 
-    def _fetch_run(self, path: str) -> Run:
-        run = Run.model_validate(self.get(path))
+    def _fetch_run(self, path: str, query: Query | None = None) -> Run:
+        run = Run.model_validate(self.get(path, query))
         if any(find_references([run.input, *(step.result for step in run.steps)])):
             run._load = partial(self.get_large_value, run.id)
         return run
@@ -530,7 +503,8 @@ class Client(RestClient):
             TimeoutError: `timeout` seconds have passed. Under `runlane_queue`, where nothing would happen in
                 that time, it is raised at once.
         """
-        return next(_sleep_through(self._watch_run(run_id, timeout, step_id, until)))
+        watch = _RunWatch(self, run_id, timeout, step_id, until)
+        return watch.require(Wait(watch.check, watch.timeout, self._wait_slots).run())
 
     async def await_run(
         self,
@@ -540,33 +514,9 @@ class Client(RestClient):
         step_id: str | None = None,
         until: Literal["started", "ended"] = "started",
     ) -> Run:
-        """The async form of `wait_for_run`. It uses a thread for each request, and none in between."""
-        steps = self._watch_run(run_id, timeout, step_id, until)
-        while isinstance(step := await asyncio.to_thread(steps.__next__), timedelta):  # noqa: ASYNC110
-            await asyncio.sleep(step.total_seconds())
-        return step
-
-    def _watch_run(
-        self, run_id: UUID | str, timeout: float | None, step_id: str | None, until: str
-    ) -> Iterator[Run | timedelta]:
-        """Yield times to sleep, and then the run."""
-        timeout = 0 if self._uses_worker else timeout
-        running = []
-        too_early = ("waiting",) if until == "started" else ("waiting", "running")
-        for run in _poll(lambda: self.get_latest_run(run_id), timeout):
-            if (
-                isinstance(run, timedelta)
-                or run.closed_at
-                or (step_id and run.get_step(step_id).status not in too_early)
-            ):
-                yield run
-            else:
-                running = [step.step_id for step in run.steps if step.status == "running"]
-        subject = f"Step {step_id!r} of run {run_id}" if step_id else f"Run {run_id}"
-        verb = "start" if step_id and until == "started" else "end"
-        raise TimeoutError(
-            f"{subject} did not {verb} within {timeout} s. The run waits for: {', '.join(running)}."
-        )
+        """The async form of `wait_for_run`. While it waits, it leaves the event loop's executor free."""
+        watch = _RunWatch(self, run_id, timeout, step_id, until)
+        return watch.require(await Wait(watch.check, watch.timeout, self._wait_slots).arun())
 
     def runs(self, limit: int | None = None, **filters: object) -> Iterator[Run]:
         """Yield up to `limit` runs, newest first.
@@ -646,7 +596,104 @@ class Client(RestClient):
             except ApiError as error:
                 if not error.retryable or after is None:
                     raise
-            time.sleep(_MAX_POLL_S)
+            time.sleep(MAX_POLL_S)
+
+
+class _ItemWatch:
+    """Checks whether a work item is done."""
+
+    def __init__(self, client: Client, item_id: UUID | str, timeout: float | None) -> None:
+        self._client = client
+        self._item_id = item_id
+        self._timeout = timeout
+        self._start_by = self._warn_at = time.monotonic() + MAX_WAIT_FOR_START_S
+        self._explanation = ""
+        self._is_pending = False
+
+    def check(self, wait_s: float) -> WorkItem | None:
+        item = self._read(wait_s)
+        if item.status == "done":
+            return item
+        subject = f"Item {item.id} ({item.kind})"
+        self._explanation = item.warning or item.wait_reason or ""
+        self._is_pending = item.status == "pending"
+        if item.warning and time.monotonic() > self._warn_at:
+            logging.getLogger(__name__).warning("%s is waiting. %s", subject, item.warning)
+            self._warn_at = math.inf
+        if item.status in _UNSUCCESSFUL:
+            raise WorkFailed.from_item(item)
+        for other in item.blocked_by:
+            if other.status in _UNSUCCESSFUL:
+                raise WorkFailed(
+                    f"{subject} is blocked by its dependency {other.kind} {other.id}, whose status is "
+                    f"{other.status}.",
+                    item,
+                )
+        if item.status == "running":
+            self._start_by = time.monotonic() + MAX_WAIT_FOR_START_S
+        elif self._client._uses_worker and self._timeout is None and time.monotonic() > self._start_by:
+            raise PermanentError(
+                f"{subject} has not started within {MAX_WAIT_FOR_START_S} s. A waiting task keeps its "
+                "worker slot. Read the result in a task enqueued with after=[item], or pass a timeout.",
+                code="work.not_started",
+            )
+        return None
+
+    def require(self, item: WorkItem | None) -> WorkItem:
+        if item is None:
+            detail = f"Work item {self._item_id} did not end within {self._timeout} s. {self._explanation}"
+            raise TimeoutError(detail.strip())
+        return item
+
+    def _read(self, wait_s: float) -> WorkItem:
+        if not wait_s or self._client._uses_worker:
+            return self._client.get_item(self._item_id)
+        if self._is_pending:  # A failed dependency does not end the item, so the server would go on waiting.
+            wait_s = min(wait_s, MAX_POLL_S)
+        path = f"/v1/work-items/{self._item_id}"
+        return WorkItem.model_validate(self._client.get(path, {"wait": f"{wait_s:.3f}"}))
+
+
+class _RunWatch:
+    """Checks whether a run has ended, or one of its steps has got far enough."""
+
+    def __init__(
+        self, client: Client, run_id: UUID | str, timeout: float | None, step_id: str | None, until: str
+    ) -> None:
+        self.timeout = 0 if client._uses_worker else timeout
+        self._client = client
+        self._run_id = run_id
+        self._step_id = step_id
+        self._until = "started" if until == "started" else "ended"
+        self._running: list[str] = []
+
+    def check(self, wait_s: float) -> Run | None:
+        run = self._read(wait_s)
+        too_early = ("waiting",) if self._until == "started" else ("waiting", "running")
+        if run.closed_at or (self._step_id and run.get_step(self._step_id).status not in too_early):
+            return run
+        self._running = [step.step_id for step in run.steps if step.status == "running"]
+        return None
+
+    def require(self, run: Run | None) -> Run:
+        if run is None:
+            step_id = self._step_id
+            subject = f"Step {step_id!r} of run {self._run_id}" if step_id else f"Run {self._run_id}"
+            verb = "start" if step_id and self._until == "started" else "end"
+            running = ", ".join(self._running)
+            raise TimeoutError(
+                f"{subject} did not {verb} within {self.timeout} s. The run waits for: {running}."
+            )
+        return run
+
+    def _read(self, wait_s: float) -> Run:
+        if not wait_s:
+            return self._client.get_latest_run(self._run_id)
+        query = {"wait": f"{wait_s:.3f}"}
+        if self._step_id:
+            query |= {"step": self._step_id, "until": self._until}
+        run = self._client._fetch_run(f"/v1/runs/{self._run_id}/latest", query)
+        return self._client.get_latest_run(run.id) if run.next_id else run
 
 
 def _call(function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
@@ -699,32 +746,6 @@ def _split_requests(payloads: Sequence[object], item_bytes: int) -> list[list[st
         groups[-1].append(text)
         free_bytes -= size
     return groups
-
-
-def _sleep_through(steps: Iterator[T | timedelta]) -> Iterator[T]:
-    for step in steps:
-        if isinstance(step, timedelta):
-            time.sleep(step.total_seconds())
-        else:
-            yield step
-
-
-def _poll(read: Callable[[], T], timeout: float | None) -> Iterator[T | timedelta]:
-    """Yield results of `read`, and growing times to sleep between them, until `timeout` seconds have passed.
-
-    Temporary API errors are ignored, except on the first call.
-    """
-    deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-    interval = _MIN_POLL_S
-    yield read()
-    while (remaining := deadline - time.monotonic()) > 0:
-        yield timedelta(seconds=min(interval, remaining))
-        interval = min(1.5 * interval, _MAX_POLL_S)
-        try:
-            yield read()
-        except Error as error:
-            if not error.retryable:
-                raise
 
 
 def _query(filters: Mapping[str, object]) -> Query:
