@@ -4,6 +4,9 @@ Each iteration is one database transaction. It locks the lane, calls the sink an
 the stream. The events are acknowledged in Redis after the commit. If the acknowledgement fails, Redis
 delivers the events again, and the lane discards them as duplicates.
 
+An event that the lane does not accept starts no iteration of its own. It waits for the next iteration, for at
+most `SAVE_DELAY`.
+
 The sink normally receives events in batches. If a batch fails, its events are retried one at a time to find
 the bad one. A process crash during a retry also counts as a failed attempt (see
 `runlane.bridge.bus.retries`).
@@ -59,6 +62,8 @@ IDLE_WAIT: Final = timedelta(seconds=2)
 """How long an idle lane waits for entries. It waits outside a transaction so as not to hold back vacuum."""
 WAITS_PER_CHECK: Final = 4
 """After this many waits in vain, a lane writes its heartbeat and looks for missed events and redrives."""
+SAVE_DELAY: Final = timedelta(seconds=1)
+"""How long a lane passes over events that it does not accept before it saves its position."""
 
 STANDBY_INTERVAL: Final = timedelta(seconds=1)
 """Poll interval while the lane is paused or another instance holds its lock."""
@@ -141,9 +146,8 @@ class LaneConsumer(ABC):
             if self._has_requests:
                 await self._redriver.poll()
             try:
-                for _ in range(WAITS_PER_CHECK if self._is_idle else 0):
-                    if await self._reader.wait(IDLE_WAIT) or self._has_requests or stop.is_set():
-                        break
+                if self._is_idle:
+                    await self._wait_for_work(stop)
                 if not self._is_behind:  # Otherwise a busy relay would keep the lane from catching up.
                     await self._cache.wait_until_settled()
                 is_active = await self.run_once()
@@ -157,6 +161,24 @@ class LaneConsumer(ABC):
                 health.report_progress(f"lane_{self._lane}")
                 if not is_active:
                     await pause(STANDBY_INTERVAL, stop)
+
+    async def _wait_for_work(self, stop: asyncio.Event) -> None:
+        """Wait until an entry needs this lane, or its position or heartbeat is due to be saved.
+
+        Nothing is consumed here. The next iteration reads the entries that were passed over, with the others.
+        """
+        clock = asyncio.get_running_loop().time
+        due_at = clock() + WAITS_PER_CHECK * IDLE_WAIT.total_seconds()
+        while (left_s := due_at - clock()) > 0:
+            entries = await self._reader.wait(min(IDLE_WAIT, timedelta(seconds=left_s)))
+            if self._has_requests or stop.is_set() or not all(map(self._can_pass_over, entries)):
+                return
+            if entries:
+                due_at = min(due_at, clock() + SAVE_DELAY.total_seconds())
+
+    def _can_pass_over(self, entry: StreamEntry) -> bool:
+        event_type = entry.fields.get(b"type", b"").decode(errors="replace")
+        return event_type in EVENT_POLICY and event_type not in self._accepted_types
 
     async def run_once(self) -> bool:
         """Handle one batch of events in a transaction, then acknowledge them in Redis.
@@ -174,6 +196,7 @@ class LaneConsumer(ABC):
                 self._has_requests = position.has_requests
                 if position.is_paused:
                     return False
+                self._max_sequence = max(self._max_sequence, position.published_seq)
                 if self._needs_recovery:
                     await self._failures.record_crash()
                     self._pending_cursor, self._needs_recovery = "0", False
@@ -188,10 +211,20 @@ class LaneConsumer(ABC):
         self._is_behind = position.read_seq + consumed < position.published_seq
         if done.cached:
             await self._skip(done.cached)
+        elif last_entry := self._find_end_of_new(position, done.messages):
+            self._reader.mark_seen(last_entry.id)
+            self._is_idle = True
         await self._reader.acknowledge([message.entry.id for message in done.messages if message.entry])
         await self._failures.clear(done.attempted)
         self._counters.counts.update(message.outcome for message in done.messages if not message.is_trimmed)
         return True
+
+    def _find_end_of_new(self, position: LanePosition, messages: Sequence[LaneMessage]) -> StreamEntry | None:
+        """Return a batch's last entry if it held just the new events, so that nothing is left to do."""
+        if not messages or self._is_behind or self._pending_cursor is not None:
+            return None
+        is_new = all(each.sequence == position.read_seq + n for n, each in enumerate(messages, 1))
+        return messages[-1].entry if is_new else None
 
     async def _process_cached(self, position: LanePosition) -> HandledBatch | None:
         """Handle the next events from the in-memory cache of published events, to avoid a Redis read.

@@ -117,9 +117,9 @@ class UnorderedConsumer(LaneConsumer):
         newly_read = [message for message in batch if message.sequence > position.read_seq]
         await self._dead_letters.write_unroutable(newly_read)
         read_seq = newly_read[-1].sequence if newly_read else position.read_seq
-        await checkpoints.advance(
-            self._conn, self._lane, checkpoints.CheckpointUpdate(position.last_seq), read_seq=read_seq
-        )
+        awaits_retry = position.last_seq < position.read_seq or len(done.messages) < len(messages)
+        progress = checkpoints.CheckpointUpdate(position.last_seq if awaits_retry else read_seq)
+        await checkpoints.advance(self._conn, self._lane, progress, read_seq=read_seq)
         return done
 
     async def _deliver_all(

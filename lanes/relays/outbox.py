@@ -48,12 +48,15 @@ POLL_INTERVAL: Final = timedelta(milliseconds=500)
 MAX_POLL_FACTOR: Final = 8
 """Polling finds the events that follow others without a notification. It slows down while none arrive."""
 
+SNAPSHOT_INTERVAL: Final = timedelta(seconds=1)
+"""While notifications arrive, the relay checks the running transactions this often, to move its watermark."""
+
 LINGER_PER_EVENT: Final = timedelta(milliseconds=15)
 MAX_INTERVAL: Final = timedelta(milliseconds=350)
 """The delay after a batch that is not full, per event, and the most that it puts between two batches' starts.
 
-Each batch costs every lane a transaction, so a busy system should publish few large batches, while a quiet
-one publishes immediately.
+A batch costs each lane that needs it a transaction, so a busy system should publish few large batches, while
+a quiet one publishes immediately.
 """
 
 READY_EVENTS: Final = 2_000
@@ -139,6 +142,7 @@ class OutboxRelay:
         self._chunk_size = PUBLISH_CHUNK_SIZE
         self._id = uuid4()
         self._renew_at = 0.0
+        self._snapshot_at = 0.0
         self._polls = Backoff(POLL_INTERVAL, MAX_POLL_FACTOR * POLL_INTERVAL, jitter=(1, 1))
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -222,6 +226,10 @@ class OutboxRelay:
 
     async def run_once(self) -> int:
         """Publish one batch of events and return how many were published."""
+        now = asyncio.get_running_loop().time()
+        # A relay that has caught up and is told of new events need not look first.
+        is_caught_up = self._position is not None and not self._has_backlog
+        needs_snapshot = not (is_caught_up and self._wake.is_set()) or now >= self._snapshot_at
         self._wake.clear()
         self._batch_ready.clear()
         self._announced_events = 0
@@ -233,9 +241,13 @@ class OutboxRelay:
         self._position = None
         if await parking.is_any_due(self._conn, _NUMBERING, self._parked_workspaces):
             await self._park_failing_workspaces()
-        bus = await outbox.read_snapshot(self._conn, self._watermark.last_id)
-        self._watermark.observe_snapshot(bus)
-        events = await self._next_events(position, bus)
+        if needs_snapshot:
+            self._snapshot_at = now + SNAPSHOT_INTERVAL.total_seconds()
+            bus = await outbox.read_snapshot(self._conn, self._watermark.last_id)
+            self._watermark.observe_snapshot(bus)
+            events = await self._next_events(position, bus)
+        else:
+            events = await self._take_new_events(position)
         if events is None:
             return 0
         with self._cache.publishing():
@@ -254,10 +266,14 @@ class OutboxRelay:
             events = await outbox.read(self._conn, position.last + 1, bus.last_seq, READ_LIMIT)
             self._has_backlog = position.last + len(events) < bus.last_seq or bus.has_more
             return events
-        if not bus.has_more:
-            return []
+        return await self._take_new_events(position) if bus.has_more else []
+
+    async def _take_new_events(self, position: _Position) -> list[BusEvent] | None:
         sequenced = await self._assign_sequences()
-        if sequenced is None or sequenced.before != position.last:
+        if sequenced is None:
+            return None
+        if sequenced.before != position.last:
+            self._wake.set()  # The events that have just got their numbers must not wait for a poll.
             return None
         self._watermark.observe_batch(sequenced)
         self._workspace_cursor = sequenced.workspace_cursor
@@ -267,21 +283,22 @@ class OutboxRelay:
     async def _assign_sequences(self) -> outbox.SequencedBatch | None:
         try:
             async with self._conn.transaction():
-                if not await leadership.fence(self._conn, self._id):
-                    self._renew_at = 0.0
-                    return None
-                return await outbox.assign_sequences(
+                sequenced = await outbox.assign_sequences(
                     self._conn,
                     READ_LIMIT,
                     self._watermark.last_id,
                     self._workspace_cursor,
                     self._parked_workspaces,
+                    leader_id=self._id,
                 )
         except Exception as error:
             if is_transient(error) or not await self._park_failing_workspaces():
                 raise
             self._wake.set()
             return None
+        if sequenced is None:
+            self._renew_at = 0.0
+        return sequenced
 
     async def _park_failing_workspaces(self) -> bool:
         """Find the workspaces whose events cannot be numbered, and return whether there are new ones.

@@ -25,19 +25,7 @@ WHERE leader_id = $1 OR leader_id IS NULL
 RETURNING true
 """
 
-_FENCE: Final = """
-SELECT set_config('transaction_timeout', $2, true) FROM bus_state WHERE leader_id = $1 FOR UPDATE
-"""
-
 
 async def acquire(conn: Connection, relay_id: UUID) -> bool:
     """Take or renew the exclusive right to publish events. Return False if another process has it."""
     return bool(await conn.fetchval(_ACQUIRE, relay_id, LEASE))
-
-
-async def fence(conn: Connection, relay_id: UUID) -> bool:
-    """Check that `relay_id` still has the exclusive right to publish events, and return False if not.
-
-    If it does, no other process can take that right over until this transaction ends.
-    """
-    return bool(await conn.fetchval(_FENCE, relay_id, f"{TRANSACTION_TIMEOUT.total_seconds()}s"))

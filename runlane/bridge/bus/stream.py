@@ -56,6 +56,9 @@ HIGH_MEMORY_USAGE: Final = 0.9
 MIN_TRANSACTION_EVENTS: Final = 20
 """The batch size from which publishing in a transaction is worth its second round trip."""
 
+MAX_PEEKED: Final = 20
+"""The entries that a waiting lane looks at. A larger batch is worth a transaction, whatever it holds."""
+
 MIN_SERVER_VERSION: Final = (7, 0)
 _TRANSIENT_ERROR: Final = re.compile(r"\b(?:BUSY|MISCONF|NOREPLICAS|UNKILLABLE)\b")
 _CORRUPT_STREAM_ERROR: Final = re.compile("WRONGTYPE|exhausted the last possible ID")
@@ -486,16 +489,26 @@ class LaneReader:
         """
         return await self._read(after, count)
 
-    async def wait(self, max_wait: timedelta) -> bool:
-        """Wait until the Redis event stream has grown since the previous call, or for at most `max_wait`.
+    async def wait(self, max_wait: timedelta) -> list[StreamEntry]:
+        """Wait up to `max_wait` for the Redis event stream to change, and return its unseen entries.
 
-        Returns whether it has. This consumes no entries, so it is safe to call without the lane's lock.
+        An entry without fields stands for any further change, such as more than `MAX_PEEKED` new entries.
+        This consumes no entries, so it is safe to call without the lane's lock.
         """
-        block_ms = int(max_wait.total_seconds() * 1000)
-        await self._redis.xread({names.EVENT_STREAM: self._last_seen_id}, count=1, block=block_ms)
+        block_ms = max(1, int(max_wait.total_seconds() * 1000))  # With 0, Redis would wait forever.
+        reply = await self._redis.xread({names.EVENT_STREAM: self._last_seen_id}, MAX_PEEKED, block_ms)
+        entries = _parse_stream(reply)
+        if entries:
+            self._last_seen_id = entries[-1].id
         last = _parse_entries(await self._redis.xrevrange(names.EVENT_STREAM, count=1))
         previous, self._last_seen_id = self._last_seen_id, last[0].id if last else "0-0"
-        return self._last_seen_id != previous
+        if self._last_seen_id != previous:
+            entries.append(StreamEntry(self._last_seen_id, {}))
+        return entries
+
+    def mark_seen(self, entry_id: str) -> None:
+        """Make `wait` return only the entries after this one."""
+        self._last_seen_id = entry_id
 
     async def read_new(self, count: int) -> list[StreamEntry]:
         """Read stream entries that Redis has not yet delivered to this consumer group, without blocking."""
@@ -506,8 +519,7 @@ class LaneReader:
             reply = await self._redis.xreadgroup(
                 self._lane, self._lane, {names.EVENT_STREAM: after}, count=count
             )
-        streams = cast("list[tuple[bytes, object]]", reply)  # RESP2 returns one pair per stream.
-        return _parse_entries(streams[0][1]) if streams else []
+        return _parse_stream(reply)
 
     async def can_skip(self, after: str, last: str) -> bool:
         """Return whether this Redis consumer group can safely skip a range of stream entries.
@@ -648,6 +660,11 @@ def _detect_group_loss(lane: str) -> Iterator[None]:
             raise
         log.warning("group_lost", lane=lane)
         raise GroupLost(lane) from error
+
+
+def _parse_stream(reply: object) -> list[StreamEntry]:
+    streams = cast("list[tuple[bytes, object]]", reply)  # RESP2 returns one pair per stream.
+    return _parse_entries(streams[0][1]) if streams else []
 
 
 def _parse_entries(reply: object) -> list[StreamEntry]:

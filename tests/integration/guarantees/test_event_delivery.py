@@ -72,11 +72,13 @@ async def test_lease_has_one_holder_until_it_expires(pool: Pool) -> None:
         await conn.execute("UPDATE bus_state SET leader_until = now()")
 
     takeover = await race(
-        pool, partial(leadership.fence, relay_id=leader), partial(leadership.acquire, relay_id=standby)
+        pool,
+        partial(outbox.assign_sequences, limit=1, leader_id=leader),
+        partial(leadership.acquire, relay_id=standby),
     )
 
     assert takeover == Race(True, has_waited=True)
-    assert not await commit(pool, partial(leadership.fence, relay_id=leader))
+    assert not await commit(pool, partial(outbox.assign_sequences, limit=1, leader_id=leader))
 
 
 async def test_replaced_relay_neither_numbers_nor_publishes(

@@ -10,6 +10,7 @@ from redis.asyncio import Redis
 from api.health.model import CheckLevel
 from lanes.relays import outbox
 from runlane.bridge.bus import leadership, stream
+from runlane.bridge.bus.outbox import assign_sequences
 from runlane.db.connection import Pool, open_connection
 from runlane.local.doctor.servers import check_redis
 from runlane.settings import Settings
@@ -66,7 +67,7 @@ async def test_leader_frozen_in_a_transaction_is_replaced(
     async with open_connection(settings.database_system_url) as frozen, pool.acquire() as conn:
         await leadership.acquire(frozen, leader := uuid4())
         await frozen.execute("BEGIN")
-        assert await leadership.fence(frozen, leader)
+        assert await assign_sequences(frozen, 1, leader_id=leader)
 
         await until(lambda: leadership.acquire(conn, uuid4()))
         await until(frozen.is_closed)
