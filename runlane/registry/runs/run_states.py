@@ -6,8 +6,10 @@ one that has waited for a lock still sees other tables as they were before.
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
-from typing import Final
+from dataclasses import dataclass, fields, replace
+from functools import lru_cache
+from operator import itemgetter
+from typing import Any, Final
 from uuid import UUID
 
 from runlane.db import query
@@ -140,6 +142,9 @@ ORDER BY s.position
 ) s ON true
 """
 
+_STEP_FIELDS: Final = [each.name for each in fields(Step) if each.name != "needs"]
+_get_step_values: Final = itemgetter(*_STEP_FIELDS)
+
 
 @dataclass(frozen=True, slots=True)
 class StoredRun:
@@ -218,12 +223,19 @@ async def _count_live_jobs(conn: Connection, run_id: UUID, step: Step) -> LiveJo
     return LiveJobs(unstarted=int(await has_live_jobs(conn, run_id, step.step_id)))
 
 
+@lru_cache(4_096)
+def _build_step(values: tuple[object, ...], *needs: str) -> Step:
+    """Cached by all of its values, because most steps of a long workflow are the same at each advance."""
+    row: Any = dict(zip(_STEP_FIELDS, values, strict=True), needs=needs)
+    return query.to_row(row, Step)
+
+
 def _build_run(rows: Sequence[Record]) -> StoredRun:
     run = rows[0]
     step_rows = {row["step_id"]: row for row in rows if row["step_id"] is not None}
     stop = run["stop_request"]
     state = RunState(
-        [query.to_row(row, Step) for row in step_rows.values()],
+        [_build_step(_get_step_values(row), *row["needs"]) for row in step_rows.values()],
         counts={key: query.to_row(row, StepCounts) for key, row in step_rows.items() if row["is_over"]},
         pending_stop=StoredStop(**stop).pending if stop else None,
         has_timed_out=run["has_timed_out"],

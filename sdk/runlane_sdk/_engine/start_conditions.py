@@ -46,6 +46,9 @@ class _Starts:
         self._has_timed_out = run.has_timed_out
         self._steps = {step.step_id: step for step in steps}
         self._above = map_upstream(steps, steps)
+        # With these sets, no step has to visit all the steps above it, which is slow in a long workflow.
+        self._open = {step.step_id for step in steps if step.is_open}
+        self._unsuccessful = {step.step_id for step in steps if step.status in UNSUCCESSFUL}
         self._can_complete = can_complete(steps)
         self._is_stopping = bool(run.pending_stop) or (is_saga(steps) and not self._can_complete)
         self._unapproved: set[str] = set()
@@ -60,6 +63,7 @@ class _Starts:
                 if self._is_unreachable(step):
                     starts[step.step_id] = False
                     self._steps[step.step_id] = replace(step, status=StepStatus.SKIPPED)
+                    self._open.remove(step.step_id)
                 elif self._may_start(step):
                     starts[step.step_id] = True
             if self._lacks_approval(self._steps[step.step_id]):
@@ -74,20 +78,19 @@ class _Starts:
         return [self._steps[each] for each in self._above[step.step_id]]
 
     def _has_upstream_ended(self, step: Step) -> bool:
-        return not any(each.is_open for each in self._upstream(step))
+        return self._open.isdisjoint(self._above[step.step_id])
 
     def _is_unreachable(self, step: Step) -> bool:
         if step.unless and is_called_off(step, self._steps.values()):
             return True
-        upstream = self._upstream(step)
         if step.condition is Condition.ALWAYS:
             return False
         if step.condition is Condition.FAILURE:
             return self._has_upstream_ended(step) and not self._has_failure_to_handle(step)
-        if any(each.status in UNSUCCESSFUL for each in upstream):
+        if not self._unsuccessful.isdisjoint(self._above[step.step_id]):
             return True
         if step.condition is Condition.ANY:
-            return not self._has_branch(step) or any(map(self._is_skipped_by_failure, upstream))
+            return not self._has_branch(step) or any(map(self._is_skipped_by_failure, self._upstream(step)))
         return not all(map(self._is_passable, step.needs))
 
     def _has_failure_to_handle(self, handler: Step) -> bool:
