@@ -97,6 +97,12 @@ def get_principal(request: Request) -> Principal:
     return caller
 
 
+async def recheck_key(request: Request) -> None:
+    """Authenticate a request again after it has waited. Raises `Unauthenticated` if its key has ended."""
+    credential = _parse_bearer(request.headers)
+    request.state.caller = await _authenticate(request.scope["path"], credential, request.app.state.resources)
+
+
 def get_worker(request: Request) -> Worker:
     """Return the scan worker that sent the request.
 

@@ -29,7 +29,7 @@ from runlane_sdk._transport.rest import (
     load_profile,
     parse_sse,
 )
-from runlane_sdk._transport.waits import MAX_POLL_S, MAX_WAITING_REQUESTS, Wait
+from runlane_sdk._transport.waits import MAX_POLL_S, MAX_WAITING_REQUESTS, Wait, build_item_query
 from runlane_sdk._values.codec import Codec, to_json
 from runlane_sdk._values.large_values import find_references
 from runlane_sdk._values.round_trip import require_unmasked
@@ -237,8 +237,9 @@ class Client(RestClient):
     @property
     def _wait_slots(self) -> threading.Semaphore:
         """Limits this process's waiting requests. A queue worker answers at once, so a task only polls."""
-        count = 0 if self._uses_worker else MAX_WAITING_REQUESTS
-        return self._slots_by_process.setdefault(os.getpid(), threading.Semaphore(count))
+        if self._uses_worker:
+            return threading.Semaphore(0)
+        return self._slots_by_process.setdefault(os.getpid(), threading.Semaphore(MAX_WAITING_REQUESTS))
 
     @property
     def _uses_worker(self) -> bool:
@@ -608,7 +609,7 @@ class _ItemWatch:
         self._timeout = timeout
         self._start_by = self._warn_at = time.monotonic() + MAX_WAIT_FOR_START_S
         self._explanation = ""
-        self._is_pending = False
+        self._status = ""
 
     def check(self, wait_s: float) -> WorkItem | None:
         item = self._read(wait_s)
@@ -616,7 +617,7 @@ class _ItemWatch:
             return item
         subject = f"Item {item.id} ({item.kind})"
         self._explanation = item.warning or item.wait_reason or ""
-        self._is_pending = item.status == "pending"
+        self._status = item.status
         if item.warning and time.monotonic() > self._warn_at:
             logging.getLogger(__name__).warning("%s is waiting. %s", subject, item.warning)
             self._warn_at = math.inf
@@ -646,12 +647,10 @@ class _ItemWatch:
         return item
 
     def _read(self, wait_s: float) -> WorkItem:
-        if not wait_s or self._client._uses_worker:
+        if not wait_s:
             return self._client.get_item(self._item_id)
-        if self._is_pending:  # A failed dependency does not end the item, so the server would go on waiting.
-            wait_s = min(wait_s, MAX_POLL_S)
-        path = f"/v1/work-items/{self._item_id}"
-        return WorkItem.model_validate(self._client.get(path, {"wait": f"{wait_s:.3f}"}))
+        query = build_item_query(wait_s, self._status)
+        return WorkItem.model_validate(self._client.get(f"/v1/work-items/{self._item_id}", query))
 
 
 class _RunWatch:

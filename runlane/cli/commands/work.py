@@ -1,9 +1,8 @@
 """The `runlane work` commands, which manage work items."""
 
 import json
-import math
-import time
-from collections.abc import Callable, Mapping
+import threading
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final
@@ -87,7 +86,6 @@ Ids = Annotated[list[str] | None, typer.Argument(metavar="[ITEM]...", help="IDs 
 KindName = Annotated[str | None, typer.Option("--kind", help="Filter by task name (kind).")]
 QueueName = Annotated[str | None, typer.Option("--queue", help="Filter by queue.")]
 Label = Annotated[str | None, typer.Option("--label", help="Filter by label.")]
-POLL_INTERVAL_S: Final = 0.5
 
 
 @app.command("list")
@@ -151,7 +149,7 @@ def wait(
     """
     with open_client() as client:
         path = f"{PATH}/{_resolve(client, item)}"
-        outcome = wait_for_item(lambda: client.get(path), timeout)
+        outcome = wait_for_item(client, path, timeout)
     print_result(outcome.item, outcome.message, as_json=as_json)
     if not as_json and outcome.item["result"] is not None:
         print(json.dumps(outcome.item["result"]))
@@ -367,15 +365,21 @@ class WaitResult:
     exit_code: ExitCode
 
 
-def wait_for_item(read: Callable[[], Json], timeout_s: float | None) -> WaitResult:
-    """Poll a work item until it finishes or the timeout expires.
+def wait_for_item(client: ApiClient, path: str, timeout_s: float | None) -> WaitResult:
+    """Wait until the work item at `path` finishes or the timeout expires.
 
     Also stops if the item cannot run because one of its dependencies failed or was cancelled.
     """
-    deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
-    while (outcome := _wait_result(read())).exit_code is ExitCode.TIMED_OUT and time.monotonic() < deadline:
-        time.sleep(POLL_INTERVAL_S)
-    return outcome
+    from runlane_sdk._transport.waits import Wait, build_item_query
+
+    item: Json = {}
+
+    def check(wait_s: float) -> WaitResult | None:
+        item.update(client.get(path, build_item_query(wait_s, item.get("status"))))
+        outcome = _wait_result(item)
+        return None if outcome.exit_code is ExitCode.TIMED_OUT else outcome
+
+    return Wait(check, timeout_s, threading.Semaphore()).run() or _wait_result(item)
 
 
 def _wait_result(item: Json) -> WaitResult:

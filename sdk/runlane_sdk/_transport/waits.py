@@ -77,6 +77,13 @@ class Wait(Generic[T]):
             return None
 
 
+def build_item_query(wait_s: float, last_status: object) -> dict[str, str]:
+    """Return the query parameters with which the GET of a work item waits for up to `wait_s`."""
+    if last_status == "pending":  # A failed dependency does not end the item, so the server would wait on.
+        wait_s = min(wait_s, MAX_POLL_S)
+    return {"wait": f"{wait_s:.3f}"}
+
+
 def _start_daemon(call: Callable[[], T]) -> "Future[T]":
     """Make a long call in a thread of its own.
 

@@ -16,6 +16,8 @@ import pytest_asyncio
 from api import waits
 from runlane.bridge.bus.audit import AuditContext
 from runlane.cli.client import ApiClient, ClientProfile
+from runlane.cli.commands.work import wait_for_item
+from runlane.cli.errors import ExitCode
 from runlane.cli.watch import poll_run
 from runlane.core import names
 from runlane.core.backoff import pause
@@ -23,6 +25,7 @@ from runlane.db.connection import Pool, open_connection
 from runlane.db.listener import listening, notify_servers
 from runlane.registry.runs.cancel import cancel_run
 from runlane.work.states import MAX_LOSSES, SKIPPED
+from runlane.workspaces.api_keys import revoke_key
 from runlane_sdk import Client, WorkFailed
 from runlane_sdk import client as sdk_client
 from runlane_sdk._engine.run_state import StopRequest
@@ -220,6 +223,19 @@ async def test_invalid_wait_is_refused(caller: Caller, query: str) -> None:
     assert_problem(await caller.http.get(f"/v1/runs/{uuid4()}?{query}"), 422, "request.invalid")
 
 
+async def test_key_that_is_revoked_during_the_wait_gets_no_result(
+    caller: Caller, queue: QueueHarness, sleepers: Sleepers
+) -> None:
+    (item_id,) = await queue.add(item())
+    waiting = await sleepers.start(caller.http.get(f"/v1/work-items/{item_id}?wait=30"))
+
+    async with queue.pool.acquire() as conn, conn.transaction():
+        assert await revoke_key(conn, await conn.fetchval("SELECT id FROM api_keys WHERE name = 'test'"))
+    await complete(queue, item_id)
+
+    assert (await waiting).status_code == 401
+
+
 async def test_wait_that_runs_out_returns_the_open_item(caller: Caller, queue: QueueHarness) -> None:
     (item_id,) = await queue.add(item())
 
@@ -372,6 +388,19 @@ async def test_watch_is_woken_by_the_end(caller: Caller, flow: Flow, url: str, s
         await flow.advance()
 
         assert (await waiting)["status"] == "completed"
+
+
+async def test_work_wait_is_woken_by_the_end(
+    caller: Caller, queue: QueueHarness, url: str, sleepers: Sleepers
+) -> None:
+    (item_id,) = await queue.add(item())
+    with ApiClient(ClientProfile(url, caller.key)) as cli:
+        path = f"/v1/work-items/{item_id}"
+        waiting = await sleepers.start(asyncio.to_thread(wait_for_item, cli, path, None))
+
+        await fail(queue, item_id)
+
+        assert (await waiting).exit_code is ExitCode.RUN_FAILED
 
 
 async def test_async_waits_leave_the_executor_free_and_poll_beyond_the_clients_limit(
