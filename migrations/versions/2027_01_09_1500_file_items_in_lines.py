@@ -3,7 +3,7 @@
 from migrations.sql import execute
 
 revision = "item_lines"
-down_revision = "former_coverage"
+down_revision = "waiting_requests"
 
 LINES = """
 ALTER TABLE work_items ADD COLUMN blocker text NOT NULL DEFAULT '';

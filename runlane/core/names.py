@@ -183,6 +183,11 @@ def run_workflow_url(ui_url: str, namespace: str, run_id: UUID) -> str:
     return f"{ui_url.rstrip('/')}/namespaces/{namespace}/workflows/{quote(run_workflow_id(run_id), safe='')}"
 
 
+def step_activity_id(step_id: str) -> str:
+    """Return the ID of the activity that stands for a slow step in its run's workflow."""
+    return f"step/{step_id}"
+
+
 def run_workflow_id(run_id: UUID) -> str:
     """Return the id of a run's Temporal workflow. The id is fixed, so a run cannot execute twice at once."""
     return f"{RUN_PREFIX}{run_id}"

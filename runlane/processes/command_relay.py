@@ -147,6 +147,21 @@ async def _send(context: _SendContext, command: TemporalCommand) -> _SendError |
     return None
 
 
+async def _complete_step(client: Client, command: TemporalCommand) -> bool:
+    """Complete the activity that a nudge names. Return False if it names none, or none that is open."""
+    if "step" not in command.payload:
+        return False
+    activity_id = names.step_activity_id(str(command.payload["step"]))
+    handle = client.get_async_activity_handle(workflow_id=command.workflow_id, activity_id=activity_id)
+    try:
+        await handle.complete(command.payload["text"])
+    except RPCError as error:
+        if error.status is not RPCStatusCode.NOT_FOUND:
+            raise
+        return False
+    return True
+
+
 async def _call_temporal(context: _SendContext, command: TemporalCommand) -> None:
     client = context.client
     match command.kind:
@@ -158,7 +173,8 @@ async def _call_temporal(context: _SendContext, command: TemporalCommand) -> Non
                 with tracing.resume_trace(str(command.payload.get("traceparent", ""))):
                     await start_run_workflow(client, to_start, context.limits, context.console_url)
         case CommandKind.NUDGE:
-            await client.get_workflow_handle(command.workflow_id).signal(names.NUDGE_SIGNAL)
+            if not await _complete_step(client, command):
+                await client.get_workflow_handle(command.workflow_id).signal(names.NUDGE_SIGNAL)
         case CommandKind.SCHEDULE:
             await sync_schedule(client, context.plans[names.parse_schedule_id(command.workflow_id)])
         case CommandKind.FIRE:

@@ -17,7 +17,8 @@ from runlane.db.tables import work_attempts
 from runlane.db.tables.work import IS_UNSEEN, ITEM_VERSION
 
 UNSEEN_ITEMS: Final = f"""(
-  SELECT workspace_id, id, attempt, failures, snoozes, snoozed_attempt, ended_at, {ITEM_VERSION} AS version
+  SELECT workspace_id, id, status, attempt, failures, snoozes, snoozed_attempt, ended_at,
+    {ITEM_VERSION} AS version
   FROM work_items WHERE {IS_UNSEEN} ORDER BY id)"""
 
 _MARK_SEEN: Final = """

@@ -332,8 +332,8 @@ async def _slow_clean_up(harness: RunHarness) -> ScenarioResult:
 async def _complete_slow_step(harness: RunHarness, run_id: UUID) -> None:
     """Complete the task of the step `slow` once the workflow has handed it over to the lanes process."""
     await harness.until(
-        "SELECT attended_until IS NULL FROM job_histories h JOIN jobs j ON j.run_id = h.id "
-        "WHERE h.id = $1 AND j.step_id = 'slow' AND j.status = 'in_progress'",
+        "SELECT s.is_slow FROM run_steps s JOIN jobs j USING (run_id, step_id) "
+        "WHERE s.run_id = $1 AND j.step_id = 'slow' AND j.status = 'in_progress'",
         run_id,
     )
     held = "SELECT workspace_id, id, lease_token FROM work_items WHERE label = $1 AND status = 'running'"

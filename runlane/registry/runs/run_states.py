@@ -92,7 +92,6 @@ SELECT h.*, s.* FROM {RUN_KEYS}
 CROSS JOIN LATERAL (
 SELECT h.id AS run_id, h.workspace_id, h.kind, h.status AS run_status, h.parent_id, h.chain_id,
   h.is_queued, h.blocked_reasons,
-  h.attended_until - statement_timestamp() AS attendance_left,
   extract(epoch FROM h.expires_at - clock_timestamp())::float8 AS seconds_left,
   h.failure IS NOT NULL AS has_timed_out, h.stop_request,
   {is_paused_sql("h.workspace_id", "h.id", f"'{WORKFLOW_TOOLSET}'")} AS is_paused,
@@ -133,7 +132,7 @@ SELECT s.step_id, s.tool_id, s.status, s.tolerance, s.jobs_total, s.condition, s
     AND NOT {_has_job_sql(f"status = {FAILED} AND reason NOT IN {REFUSALS}")} AS has_refused_children,
   s.tolerance IS NOT NULL AND (s.status = '{StepStatus.COMPLETED}' OR s.is_over)
     AND {_has_job_sql(f"status IN ({FAILED}, '{JobStatus.CANCELLED}')")} AS has_failed_jobs,
-  s.warning, s.is_watched, s.is_over, c.*
+  s.warning, s.is_slow, s.is_over, c.*
 FROM (
   SELECT s.*, coalesce(s.copied_from, s.run_id) AS executed_in, {_IS_OVER} AS is_over
   FROM run_steps s WHERE s.run_id = h.run_id {AS_LOOKUP}) s

@@ -22,7 +22,7 @@ from runlane.inventory.statistics.summaries import rebuild_all
 from runlane.maintenance import workflow_health
 from runlane.maintenance.model import SweepPart
 from runlane.registry.fleet import presence
-from runlane.registry.jobs import watched_steps
+from runlane.registry.jobs import step_warnings
 from runlane.registry.policies.exclusions import skip_jobs
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.bus.inboxes import failed, sequence_events
@@ -50,8 +50,8 @@ def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
         "runlane.registry.jobs.admission.CHUNK_SIZE",
         "runlane.registry.jobs.elements.MAX_SOURCE_JOBS",
         "runlane.registry.jobs.undo_jobs.MAX_SOURCE_JOBS",
-        "runlane.registry.jobs.watched_steps.BATCH_JOBS",
-        "runlane.registry.jobs.watched_steps.REVIEW_BATCH_STEPS",
+        "runlane.registry.runs.task_steps.BATCH_JOBS",
+        "runlane.registry.jobs.step_warnings.REVIEW_BATCH_STEPS",
         "runlane.work.admin.CHUNK_SIZE",
     ):
         monkeypatch.setattr(constant, 2)
@@ -84,16 +84,19 @@ async def test_cancellation_reaches_the_item_of_every_element(flow: Flow, pool: 
     assert await pool.fetchval("SELECT count(*) FROM work_items WHERE status = 'cancelled'") == len(ELEMENTS)
 
 
-async def test_one_pass_reviews_and_advances_every_step(flow: Flow, pool: Pool) -> None:
+async def test_one_pass_reviews_and_advances_every_step(flow, pool, monkeypatch):
+    monkeypatch.setattr(step_warnings, "MIN_REVIEW_AGE", timedelta(0))
     flow.id = await flow.runs.start({name: echo() for name in "abcde"})
     items = await flow.claim()
     await pool.execute("UPDATE run_steps SET warning = 'outdated'")
 
-    await commit(pool, watched_steps.review_all)
+    await commit(pool, step_warnings.review_all)
     assert await pool.fetchval("SELECT count(*) FROM run_steps WHERE warning = 'outdated'") == 0
 
     await flow.queue.complete(*(each.ref for each in items))
     await backlogs.TaskStepLoop(pool).run_pass()
+    assert await pool.fetchval("SELECT count(*) FROM commands WHERE payload ? 'step'") == 5
+    await flow.advance()
     assert await count_events(pool, "job.completed") == 5
 
 

@@ -42,7 +42,8 @@ from runlane.registry.bulk import run_operations
 from runlane.registry.fleet.polls import WorkerPoll, record_polls
 from runlane.registry.fleet.presence import disconnect_silent
 from runlane.registry.inspection.queries import RunFilter
-from runlane.registry.jobs import attendance, watched_steps
+from runlane.registry.jobs import slow_steps
+from runlane.registry.jobs import step_warnings as warnings
 from runlane.registry.runs.cancel import create_operation
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
@@ -98,7 +99,8 @@ class Site:
     async def start(self, step: object) -> str:
         await self.call(register_kinds, KINDS, "fake")
         run_id: str = (await self.post("runs", definition={"name": "t", "jobs": {"a": step}}))["run_id"]
-        await self.call(attendance.hand_over, UUID(run_id))
+        await self.call(slow_steps.hand_over, UUID(run_id))
+        await self.pool.execute("UPDATE run_steps SET opened_at = opened_at - interval '1 min'")
         return run_id
 
     async def add_runs(self) -> list[UUID]:
@@ -333,7 +335,7 @@ async def step_warnings(site: Site) -> Case:
     runs = [await site.start(echo()) for _ in range(3)]
     await site.pool.execute("UPDATE run_steps SET warning = 'outdated'")
     waiting = "run_steps WHERE warning = 'outdated'"
-    return Case(partial(site.call, watched_steps.review_all), "run_steps", runs[0], waiting)
+    return Case(partial(site.call, warnings.review_all), "run_steps", runs[0], waiting)
 
 
 async def workflow_registrations(site: Site) -> Case:
@@ -435,7 +437,7 @@ async def test_parked_step_tells_its_run(site: Site) -> None:
     async with site.poison(case.table, case.bad):
         await case.run_pass()
 
-    await site.call(watched_steps.review_all)
+    await site.call(warnings.review_all)
 
     warned = "SELECT array_agg(run_id::text) FROM run_steps WHERE warning ~ 'internal error'"
     assert await site.pool.fetchval(warned) == [case.bad]

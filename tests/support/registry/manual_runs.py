@@ -25,6 +25,10 @@ from tests.support.registry.task_steps import CLAIM, Runs, advance_changed_steps
 from tests.support.work.work_queue_harness import QueueHarness
 
 _IS_NUDGED = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
+_TAKE_COMPLETIONS = """
+UPDATE commands SET done_at = now()
+WHERE workflow_id = 'run/' || $1::uuid AND payload ? 'step' AND done_at IS NULL RETURNING true
+"""
 _HAS_NUDGE = "SELECT bool_or(nudged_at IS NOT NULL) FROM job_histories WHERE id = ANY ($1)"
 _LINKED_RUNS = """
 SELECT id FROM job_histories
@@ -155,11 +159,11 @@ class Flow:
         return True
 
     async def _is_woken(self, conn: Connection, run_id: UUID) -> bool:
-        """Return whether the workflow has a nudge, a timer that has fired, or more jobs to create."""
+        """Return whether the workflow has a wake-up, a timer that has fired, or more jobs to create."""
         view = self._views[run_id]
         if any(s.runs_code and s.status is StepStatus.RUNNING and not s.is_admitted for s in view.steps):
             return True
-        if await conn.fetchval(_IS_NUDGED, run_id):
+        if await conn.fetchval(_TAKE_COMPLETIONS, run_id) or await conn.fetchval(_IS_NUDGED, run_id):
             return True
         if not view.deadlines:
             return False

@@ -6,17 +6,21 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 from uuid import UUID
 
 from lanes.tasks.backlogs import run_task_steps
+from runlane.bridge.bus import outbox
+from runlane.core import names
 from runlane.core.backoff import pause
+from runlane.db import commands
 from runlane.db.connection import Connection
 from runlane.registry.definitions.model import Definition, parse_definition
-from runlane.registry.jobs import watched_steps
+from runlane.registry.jobs import slow_steps, step_warnings, task_jobs
 from runlane.registry.jobs.task_jobs import StepKey
 from runlane.registry.runs import task_functions
 from runlane.registry.runs.late_successes import review_late_successes
-from runlane.registry.runs.task_steps import advance_steps, review_changed
+from runlane.registry.runs.task_steps import follow_steps, review_changed, update_steps
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext
@@ -78,7 +82,7 @@ class Runs:
         await self.harness.until(statement, run_id, step_id)
 
     async def claim(self, slots: int = 100) -> list[ClaimedItem]:
-        """Bring the running task steps up to date, as the lanes process does, and claim work items."""
+        """Bring the running task steps up to date, and claim work items."""
         leases = {each.name: timedelta(minutes=5) for each in KINDS}
         async with self.api.pool.acquire() as conn, conn.transaction():
             for step in await conn.fetch("SELECT run_id, step_id FROM run_steps ORDER BY run_id, position"):
@@ -96,7 +100,13 @@ class Runs:
 
 
 async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> None:
-    await advance_steps(conn, [StepKey(run_id, step_id)])
+    """Do for one step what advancing its run begins with, and leave the rest to its workflow."""
+    key, events = StepKey(run_id, step_id), outbox.Buffer()
+    async with conn.transaction():
+        keys = list(await task_jobs.lock_steps(conn, [key]))
+        await update_steps(conn, keys, events, isolate=True)
+        if await task_jobs.find_finished(conn, keys):
+            await commands.nudge_nowait(conn, [names.run_workflow_id(run_id)])
 
 
 async def advance_changed_steps(conn: Connection, *, may_be_locked: bool = False) -> bool:
@@ -104,12 +114,13 @@ async def advance_changed_steps(conn: Connection, *, may_be_locked: bool = False
 
     Pass `may_be_locked` if a real worker may be running. It locks a run while it stores the validated input.
     """
-    batches = await watched_steps.find_batches(conn)
-    for batch in batches:
-        assert await advance_steps(conn, batch) or may_be_locked
+    with mock.patch.object(slow_steps, "GROUP_DELAY", timedelta(0)):
+        steps = await slow_steps.find_changed(conn)
+    assert await follow_steps(conn, steps) or may_be_locked
     await review_changed(conn)
+    await step_warnings.review_all(conn)
     await review_late_successes(conn)
-    return bool(batches)
+    return bool(steps)
 
 
 async def read_key(runs: Runs, item_id: UUID) -> str:

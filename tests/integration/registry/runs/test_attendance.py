@@ -18,7 +18,7 @@ from activities.runs import AdvanceInput, RunActivities, RunView
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import open_connection
-from runlane.registry.jobs import attendance, watched_steps
+from runlane.registry.jobs import slow_steps
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs.advance import AdvanceRequest
 from runlane.registry.runs.start import resume_run
@@ -82,7 +82,7 @@ class Core:
 
     async def list_steps_for_lanes(self) -> list[str]:
         async with self.pool.acquire() as conn:
-            return [key.step_id for batch in await watched_steps.find_batches(conn) for key in batch]
+            return [step.key.step_id for step in await slow_steps.find_changed(conn)]
 
 
 @pytest.fixture
@@ -144,21 +144,22 @@ async def test_lanes_leave_a_run_alone_until_it_is_handed_over(core: Core) -> No
     assert await core.list_steps_for_lanes() == []
 
 
-@pytest.mark.parametrize("is_adopted", [False, True])
-async def test_lanes_take_over_if_no_core_worker_renews_the_lease(core: Core, is_adopted: bool) -> None:
-    run_id = await core.runs.start(CHAIN)
-    if is_adopted:
-        await core.advance(run_id)
-        await core.work()
-
-    await core.pool.execute(
-        "UPDATE job_histories SET attended_until = attended_until - $1::interval", attendance.LEASE
-    )
-
-    assert await core.list_steps_for_lanes() == ["a"]
-    assert (await core.advance(run_id)).is_attended
+async def test_task_that_was_slow_in_a_workspace_is_not_awaited_there_until_it_is_quick(core, monkeypatch):
+    monkeypatch.setattr(run_activities, "SLOW_STEP_S", 60)
+    run_id = await core.runs.start(CHAIN | {"c": echo("b")})
+    await core.advance(run_id)
+    await core.pool.execute("UPDATE run_steps SET opened_at = opened_at - interval '1 min'")
     await core.work()
-    assert await core.list_steps_for_lanes() == []
+    await core.advance(run_id)
+
+    later = await core.runs.start(CHAIN)
+    assert not (await core.advance(later)).is_attended
+    async with core.runs.api.caller("theirs") as other:
+        assert (await core.advance(await replace(core.runs, caller=other).start(CHAIN))).is_attended
+
+    await core.work()
+    await core.advance(later)
+    assert (await core.advance(await core.runs.start(CHAIN))).is_attended
 
 
 async def test_run_is_not_attended_while_it_needs_signals_or_timers(
@@ -169,12 +170,13 @@ async def test_run_is_not_attended_while_it_needs_signals_or_timers(
     await core.runs.post(f"runs/{paused}/pause")
 
     views = [await core.advance(approval), await core.advance(paused)]
-    views.append(await core.advance(slow, slow_steps=["a"]))
-    monkeypatch.setattr(attendance, "MAX_JOBS", 0)
+    await core.advance(slow, wait_s=0)
+    views.append(await core.advance(slow))
+    monkeypatch.setattr(slow_steps, "MAX_ATTENDED_JOBS", 0)
     views.append(await core.advance(large))
 
     assert [view.is_attended for view in views] == [False] * 4
-    assert await core.pool.fetchval("SELECT count(attended_until) FROM job_histories") == 0
+    assert await core.pool.fetchval("SELECT bool_and(is_slow) FROM run_steps WHERE step_id = 'a'")
 
 
 async def test_further_runs_are_handed_over_while_too_many_calls_wait(
@@ -298,7 +300,7 @@ async def test_notification_wakes_only_its_run(monkeypatch: pytest.MonkeyPatch) 
     first.clear()
     second.clear()
 
-    changes.notify(attendance.NEW_JOBS)
+    changes.notify(slow_steps.HANDED_OVER + names.run_subject(UUID(int=1)))
     changes.notify(names.run_subject(UUID(int=2)))
     assert (first.is_set(), second.is_set()) == (False, True)
 

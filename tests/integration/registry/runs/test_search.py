@@ -8,7 +8,7 @@ import pytest
 
 from runlane.maintenance.thin_runs import thin_runs
 from runlane.registry.inspection.waits import Wait
-from runlane.registry.jobs.watched_steps import review_all
+from runlane.registry.jobs.step_warnings import review_all
 from runlane.registry.runs import search
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.manual_runs import Flow
@@ -127,6 +127,7 @@ async def test_task_without_a_worker_waits_for_a_repair(flow: Flow) -> None:
     await flow.advance()
     async with flow.runs.api.pool.acquire() as conn:
         await conn.execute("UPDATE work_kinds SET live_until = now() - interval '1 hour'")
+        await conn.execute("UPDATE run_steps SET opened_at = opened_at - interval '1 min'")
         await review_all(conn)
     assert await read_waits(flow) == {"worker", "repair"}
 

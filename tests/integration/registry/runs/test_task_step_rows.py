@@ -5,8 +5,8 @@ import json
 from collections import Counter
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import UUID
 
 import pytest
@@ -14,14 +14,15 @@ from temporalio.api.history.v1 import HistoryEvent
 
 from activities import runs as run_activities
 from lanes.tasks import backlogs
+from runlane.processes import command_relay
 from runlane.processes.command_relay import relay_once
-from runlane.registry.jobs import attendance
+from runlane.registry.jobs import slow_steps
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
 from runlane.work.model import ClaimRef, WorkClaimRequest
-from tests.support.bus.event_bus import running
 from tests.support.registry.run_harness import RunHarness, drop_duration
 from tests.support.registry.task_steps import KINDS, define, echo, fake_queue_worker, lanes
+from tests.support.waiting import until
 from tests.support.work.work_queue_harness import QueueHarness
 from workflows import run as run_workflow
 from workflows.timeline import JOB_RETRIES
@@ -29,9 +30,9 @@ from workflows.timeline import JOB_RETRIES
 pytestmark = pytest.mark.integration
 
 STEPS = 20
-MAX_EVENTS_PER_STEP = 12
+MAX_EVENTS_PER_STEP = 8
 MAX_EVENTS_PER_QUICK_RUN = 12
-MAX_OTHER_ROWS_PER_STEP = 3
+MAX_OTHER_ROWS_PER_STEP = 2
 PAYLOAD = "a customer's address"
 _ROW_KINDS = ("activity_task_scheduled", "marker_recorded", "timer_started", "workflow_execution_signaled")
 
@@ -87,13 +88,14 @@ def read_local_activities(events: list[HistoryEvent]) -> list[str]:
 @pytest.fixture
 def slow_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Treat every task as one that outlasts the wait of its local activity."""
-    monkeypatch.setattr(run_workflow, "MAX_STEP_WAIT_S", 0)
+    monkeypatch.setattr(run_workflow, "SLOW_STEP_S", 0)
 
 
 @pytest.fixture
 def quick_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a busy machine from turning quick tasks into slow ones."""
-    monkeypatch.setattr(run_workflow, "MAX_STEP_WAIT_S", 7)
+    monkeypatch.setattr(run_workflow, "SLOW_STEP_S", 7)
+    monkeypatch.setattr(run_activities, "SLOW_STEP_S", 7)
     monkeypatch.setattr(run_workflow, "MAX_WORKFLOW_TASK_S", 7)
 
 
@@ -219,7 +221,7 @@ async def test_attempts_of_a_task_count_for_its_job_and_run(
 async def test_outcome_gets_its_own_row_if_the_open_one_cannot_be_ended(
     run_harness: RunHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(run_activities, "get_row_id", lambda _: "unknown")
+    monkeypatch.setattr(run_activities, "_end_row", AsyncMock(return_value=False))
     async with fake_queue_worker(run_harness), lanes(run_harness):
         run_id = await run_harness.start(define(a=echo(), b=echo("a", fails=True)))
         assert await run_harness.wait_for_result(run_id) == "failed"
@@ -260,25 +262,97 @@ async def test_summary_links_to_the_console_and_the_input_only_names_the_run(
     assert list(json.loads(given.data)) == ["name", "run_id", "workspace_id"]
 
 
+async def claim_when_shown(harness, run_id, rows):
+    """Claim an item once Temporal has this many of the run's activities open."""
+
+    async def are_open():
+        return len((await harness.handle(run_id).describe()).raw_description.pending_activities) >= rows
+
+    await until(are_open)
+    return await claim(harness)
+
+
+@pytest.mark.usefixtures("slow_tasks")
 @pytest.mark.parametrize("status", ["completed", "failed", "cancelled"])
-async def test_job_gets_its_item_and_its_outcome_without_a_poll(
-    idle_harness: RunHarness, monkeypatch: pytest.MonkeyPatch, status: str
-) -> None:
+async def test_slow_step_ends_without_a_poll_and_if_it_succeeds_without_a_signal(
+    run_harness, monkeypatch, status
+):
     for name in ("TASK_POLL_INTERVAL", "CHANGED_STEP_DELAY", "POLL_INTERVAL"):
         monkeypatch.setattr(backlogs, name, timedelta(hours=1))
-    monkeypatch.setattr(attendance, "LEASE", timedelta(0))  # No workflow is going to hand these runs over.
-    queue = QueueHarness(idle_harness.pool, idle_harness.workspace_id)
-    await register_tasks(idle_harness)
-    async with running(partial(backlogs.run_task_steps, idle_harness.pool)):
-        await idle_harness.begin(define(long=echo()))
-        await claim(idle_harness)
-        targets = await idle_harness.pool.fetchval("SELECT array_agg(id) FROM targets")
-        await idle_harness.begin_over(define(a=echo()), targets)
-        ref = await claim(idle_harness)
+    monkeypatch.setattr(slow_steps, "GROUP_DELAY", timedelta(hours=1))
+    passes = AsyncMock(wraps=slow_steps.get_overview)
+    monkeypatch.setattr(slow_steps, "get_overview", passes)
+    queue = QueueHarness(run_harness.pool, run_harness.workspace_id)
+    await register_tasks(run_harness)
+    async with lanes(run_harness):
+        await until(lambda: passes.await_count)  # The loop listens.
+        run_id = await run_harness.start(define(a=echo()))
+        ref = await claim_when_shown(run_harness, run_id, 1)
 
         if status == "cancelled":
             await queue.cancel(ref.id)
         else:
             await (queue.complete if status == "completed" else queue.fail)(ref)
 
-        await idle_harness.until("SELECT status = $1 FROM jobs WHERE step_id = 'a'", status)
+        await run_harness.wait_for_result(run_id)
+
+    assert await run_harness.value("SELECT status FROM jobs") == status
+    kinds = Counter(map(get_kind, await read_events(run_harness, run_id)))
+    assert kinds["workflow_execution_signaled"] == (status != "completed")
+
+
+@pytest.mark.usefixtures("slow_tasks")
+async def test_parallel_slow_steps_each_have_one_completed_activity(run_harness):
+    queue = QueueHarness(run_harness.pool, run_harness.workspace_id)
+    await register_tasks(run_harness)
+    async with lanes(run_harness):
+        run_id = await run_harness.start(define(a=echo(), b=echo(), c=echo()))
+        await queue.complete(*[await claim_when_shown(run_harness, run_id, 3) for _ in range(3)])
+        assert await run_harness.wait_for_result(run_id) == "completed"
+
+    rows = read_rows(await read_events(run_harness, run_id))
+    assert [row[:2] for row in rows] == [(f"{step}: task:steps.echo", "completed") for step in "abc"]
+
+
+@pytest.mark.usefixtures("slow_tasks")
+async def test_activity_that_is_completed_too_early_ends_no_step_and_is_opened_again(run_harness):
+    await register_tasks(run_harness)
+    async with lanes(run_harness):
+        run_id = await run_harness.start(define(a=echo()))
+        ref = await claim_when_shown(run_harness, run_id, 1)
+        row = run_harness.temporal.get_async_activity_handle(
+            workflow_id=f"run/{run_id}", activity_id="step/a"
+        )
+        await row.complete("by hand")
+
+        async def is_open_again():
+            return [row[1] for row in read_rows(await read_events(run_harness, run_id))] == [
+                "completed",
+                "open",
+            ]
+
+        await until(is_open_again)
+        assert await run_harness.value("SELECT status FROM run_steps") == "running"
+        await QueueHarness(run_harness.pool, run_harness.workspace_id).complete(ref)
+        assert await run_harness.wait_for_result(run_id) == "completed"
+
+
+@pytest.mark.usefixtures("slow_tasks")
+async def test_lost_completion_is_repeated(run_harness, monkeypatch):
+    monkeypatch.setattr(slow_steps, "REPEAT_AFTER", timedelta(seconds=0.5))
+    monkeypatch.setattr(
+        command_relay, "_complete_step", AsyncMock(side_effect=lambda _, sent: bool(sent.payload))
+    )
+    async with fake_queue_worker(run_harness), lanes(run_harness):
+        run_id = await run_harness.start(define(a=echo(), b=echo("a")))
+        assert await run_harness.wait_for_result(run_id) == "completed"
+
+
+async def test_lone_wait_is_shown_by_its_timer_alone(run_harness):
+    async with lanes(run_harness):
+        run_id = await run_harness.start(define(nap={"run": "wait", "config": {"duration": "1s"}}))
+        assert await run_harness.wait_for_result(run_id) == "completed"
+
+    events = await read_events(run_harness, run_id)
+    timers = [event for event in events if get_kind(event) == "timer_started"]
+    assert (read_rows(events), json.loads(timers[0].user_metadata.summary.data)) == ([], "End of step nap")

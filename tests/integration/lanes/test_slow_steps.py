@@ -1,6 +1,6 @@
 """The loop for task steps reads only the steps that have changed, and misses no change of one that waits."""
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from unittest.mock import Mock
 from uuid import UUID
@@ -10,9 +10,10 @@ import pytest
 from lanes.tasks import backlogs
 from runlane.core import names
 from runlane.db import parking, query
-from runlane.registry.jobs import attendance, task_jobs, watched_steps
+from runlane.registry.jobs import slow_steps, step_warnings, task_jobs
 from runlane.registry.runs.advance import AdvanceRequest
-from runlane.registry.runs.task_steps import advance_steps
+from runlane.registry.runs.service import RunOwner
+from runlane.registry.runs.task_steps import follow_steps
 from runlane.work.applications import register_kinds
 from runlane.work.changes import UNSEEN_ITEMS, mark_seen
 from runlane.work.claims import claim_items
@@ -21,10 +22,12 @@ from runlane.work.model import ClaimRef
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.query_plans import count_rows_read, plan
 from tests.support.registry.manual_runs import Flow
-from tests.support.registry.run_changes import advance_run
+from tests.support.registry.run_changes import adopt_run, advance_run
 from tests.support.registry.task_steps import CLAIM, KINDS, Runs, echo
 
 EACH = {"run": "task:steps.echo", "for_each": "list"}
+WAKE_UPS = "SELECT array_agg(payload ->> 'step') FROM commands WHERE kind = 'nudge'"
+"""The steps whose activities are to be completed, and None for each signal."""
 
 
 class Site(Flow):
@@ -37,16 +40,24 @@ class Site(Flow):
 
     async def start(self, elements: list[int] | None = None, **steps: Any) -> None:
         await super().start(elements, **steps)
-        async with self.pool.acquire() as conn:
-            await attendance.hand_over(conn, UUID(self.id))
+        async with self.pool.acquire() as conn, conn.transaction():
+            await adopt_run(conn, UUID(self.id), RunOwner("test", datetime.now(UTC)))
+            await slow_steps.hand_over(conn, UUID(self.id))
 
     async def settle(self) -> None:
-        """Poll until every step only waits."""
+        """Poll, and answer each wake-up, until every step only waits."""
         for _ in range(3):
             await self.loop.run_pass()
+            if await self.pool.fetchval(
+                "SELECT true FROM run_steps WHERE woken_at IS NOT NULL AND closed_at IS NULL"
+            ):
+                await self.handle_nudge()
         async with self.pool.acquire() as conn:
             assert await parking.list_parked(conn) == []
-            assert not (await watched_steps.get_overview(conn)).has_changes
+            assert not (await slow_steps.get_overview(conn)).has_changed_items
+            assert not await conn.fetchval(
+                "SELECT true FROM run_steps WHERE is_watched AND closed_at IS NULL"
+            )
 
     async def take(self) -> list[ClaimRef]:
         async with self.pool.acquire() as conn, conn.transaction():
@@ -64,7 +75,9 @@ class Site(Flow):
 @pytest.fixture
 async def site(api: ApiHarness, caller: Caller, monkeypatch: pytest.MonkeyPatch) -> Site:
     monkeypatch.setattr(backlogs, "TASK_POLL_INTERVAL", timedelta(0))
-    monkeypatch.setattr(watched_steps, "MIN_REVIEW_AGE", timedelta(0))
+    for name in ("REVIEW_INTERVAL", "REVIEW_INTERVAL_PER_STEP"):
+        monkeypatch.setattr(backlogs, name, timedelta(0))
+    monkeypatch.setattr(step_warnings, "MIN_REVIEW_AGE", timedelta(0))
     async with api.pool.acquire() as conn, conn.transaction():
         await register_kinds(conn, KINDS, "fake")
         await conn.execute("UPDATE work_kinds SET live_until = 'infinity'")
@@ -78,12 +91,12 @@ async def test_queued_running_and_backed_off_steps_are_not_read(site: Site) -> N
     await site.start(a=echo(), b=echo())
     await site.settle()
 
+    changed = query.to_sql(slow_steps._CHANGED, group_delay=timedelta(0), repeat_after=timedelta(0))
     for table in ("run_steps", "jobs", "work_items"):
-        assert await count_rows_read(site.pool, table, watched_steps._OUT_OF_DATE, True) == 0
-    for statement in ((watched_steps._OUT_OF_DATE, True), query.to_sql(watched_steps._OVERVIEW)):
-        explained = await plan(site.pool, *statement)
-        assert "work_items_unseen" in explained
-        assert "run_steps_watched" in explained
+        assert await count_rows_read(site.pool, table, *changed) == 0
+    assert "run_steps_watched" in await plan(site.pool, *changed)
+    for statement in (changed, (slow_steps._OVERVIEW,)):
+        assert "work_items_unseen" in await plan(site.pool, *statement)
 
 
 async def test_job_of_a_waiting_step_follows_each_change_of_its_item(site: Site) -> None:
@@ -169,6 +182,7 @@ async def test_paused_step_waits_unwatched_and_gets_its_item_afterwards(site: Si
     assert await site.read("count(*) FROM work_items") == 0
 
     await site.runs.post(f"runs/{site.id}/resume")
+    await site.handle_nudge()
 
     assert await site.read("count(*) FROM work_items") == 1
 
@@ -204,7 +218,6 @@ async def test_step_stays_watched_until_a_cancelled_task_has_stopped(site: Site)
 async def test_workflow_enqueues_the_first_items_of_the_step_that_it_starts(site: Site) -> None:
     await site.start(a=echo(), b=echo("a"))
     await site.complete()
-    await site.settle()
 
     await site.handle_nudge()
 
@@ -214,7 +227,6 @@ async def test_workflow_enqueues_the_first_items_of_the_step_that_it_starts(site
 async def test_new_step_that_gets_no_item_ends_in_the_same_transaction(site: Site) -> None:
     await site.start(a=echo(), b=echo("a"))
     await site.complete()
-    await site.settle()
     await site.pool.execute("DELETE FROM work_kinds; DELETE FROM commands")
 
     await site.handle_nudge()
@@ -228,33 +240,77 @@ async def test_replica_takes_the_steps_of_a_batch_that_another_has_not_locked(si
         await site.start(a=echo())
 
     async with site.pool.acquire() as first, site.pool.acquire() as second, first.transaction():
-        (batch,) = await watched_steps.find_batches(first)
-        assert await advance_steps(first, batch[:1])
-        assert not await advance_steps(second, batch)
+        batch = await slow_steps.find_changed(first)
+        assert await follow_steps(first, batch[:1])
+        assert not await follow_steps(second, batch)
         assert await second.fetchval("SELECT count(*) FROM work_items") == 2
 
     assert await site.read("count(*) FROM work_items") == 3
 
 
-@pytest.mark.parametrize("is_announced", [True, False], ids=["hand-over", "next poll"])
-async def test_loop_ignores_an_attended_run_until_it_may_have_been_handed_over(
-    site: Site, monkeypatch: pytest.MonkeyPatch, is_announced: bool
-) -> None:
-    monkeypatch.setattr(backlogs, "TASK_POLL_INTERVAL", timedelta(days=1))
-    monkeypatch.setattr(watched_steps, "MIN_REVIEW_AGE", timedelta(days=1))
+async def test_loop_heeds_a_run_only_after_it_was_handed_over(site):
+    label, other = (names.run_subject(UUID(int=n)) for n in (1, 2))
+
+    payloads = (label, slow_steps.HANDED_OVER + label, label, other, "late success")
+
+    assert list(map(site.loop.needs_pass, payloads)) == [False, True, True, False, True]
+
+
+async def test_loop_copies_no_outcome_and_wakes_the_workflow_once(site):
     await site.start(a=echo())
-    async with site.pool.acquire() as conn:
-        await attendance.renew(conn, UUID(site.id), None)
-    label = names.run_subject(UUID(site.id))
-    for _ in range(2):  # The first pass is a poll.
-        await site.loop.run_pass()
-    assert not site.loop.needs_pass(label)
-    assert site.loop.needs_pass(names.run_subject(UUID(int=1)))
+    await site.settle()
+    await site.queue.complete(*await site.take())
 
-    if is_announced:
-        assert site.loop.needs_pass(attendance.NEW_JOBS)
-    else:
-        site.loop._poll_due = 0
+    for _ in range(3):
         await site.loop.run_pass()
 
-    assert site.loop.needs_pass(label)
+    assert await site.pool.fetchval("SELECT status FROM jobs") == "pending"
+    assert await site.pool.fetchval(WAKE_UPS) == ["a"]
+
+
+async def test_fan_out_is_refilled_without_its_workflow_and_wakes_it_in_groups(site, monkeypatch):
+    monkeypatch.setattr(slow_steps, "GROUP_DELAY", timedelta(hours=1))
+    monkeypatch.setattr(slow_steps, "GROUP_SIZE", 200)
+    monkeypatch.setattr(slow_steps, "MAX_UNCOPIED", 300)
+    await site.start(list(range(450)), each=EACH)
+    await site.advance()
+    await site.pool.execute("DELETE FROM commands")
+
+    seen = []
+    for _ in range(4):
+        refs = await site.take()
+        await site.queue.complete(*refs)
+        await site.loop.run_pass()
+        seen.append((len(refs), await site.pool.fetchval(WAKE_UPS)))
+
+    assert seen == [(100, None), (100, [None]), (100, [None]), (0, [None])]
+    await site.handle_nudge()
+    assert len(await site.take()) == 100
+
+
+async def test_lone_outcome_of_a_fan_out_wakes_the_workflow_after_a_while(site, monkeypatch):
+    monkeypatch.setattr(slow_steps, "GROUP_DELAY", timedelta(minutes=1))
+    completed = "count(*) FROM jobs WHERE step_id = 'each' AND status = 'completed'"
+    await site.start([1, 2], each=EACH)
+    await site.advance()
+    await site.queue.complete((await site.take())[0])
+    await site.loop.run_pass()
+    assert not await site.pool.fetchval("SELECT woken_at FROM run_steps WHERE step_id = 'each'")
+
+    await site.pool.execute("UPDATE work_items SET ended_at = ended_at - interval '1 min'")
+
+    assert await site.read(completed) == 1
+
+
+async def test_failure_in_a_step_that_fails_fast_wakes_at_once_and_stops_the_refill(site, monkeypatch):
+    monkeypatch.setattr(slow_steps, "GROUP_DELAY", timedelta(hours=1))
+    await site.start(list(range(task_jobs.MAX_WAITING + 2)), each=EACH | {"fail_fast": True})
+    await site.advance()
+    await site.pool.execute("DELETE FROM commands")
+    await site.queue.fail((await site.take())[0])
+
+    await site.loop.run_pass()
+
+    assert (await site.take(), await site.pool.fetchval(WAKE_UPS)) == ([], [None])
+    await site.handle_nudge()
+    assert await site.pool.fetchval("SELECT count(*) FROM jobs WHERE status = 'cancelled'") == 2
