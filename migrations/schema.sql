@@ -1395,7 +1395,6 @@ CREATE TABLE job_histories (
     held_undos text[] DEFAULT '{}'::text[] NOT NULL,
     unknown_pivots text[] DEFAULT '{}'::text[] NOT NULL,
     blocked_reasons jsonb DEFAULT '[]'::jsonb NOT NULL,
-    attended_until timestamp with time zone,
     parent_id uuid,
     parent_job_id uuid,
     depth smallint DEFAULT 0 NOT NULL,
@@ -3323,10 +3322,12 @@ CREATE TABLE run_steps (
     key_seed uuid,
     settlement text,
     received jsonb,
-    is_watched boolean DEFAULT true NOT NULL,
+    is_watched boolean DEFAULT false NOT NULL,
     is_pivot boolean DEFAULT false NOT NULL,
     is_partial boolean DEFAULT false NOT NULL,
     unless text,
+    is_slow boolean DEFAULT false NOT NULL,
+    woken_at timestamp with time zone,
     CONSTRAINT run_steps_check CHECK (((status = ANY (ARRAY['completed'::text, 'failed'::text, 'skipped'::text, 'cancelled'::text])) = (closed_at IS NOT NULL))),
     CONSTRAINT run_steps_check1 CHECK (((status <> 'running'::text) OR ((opened_at IS NOT NULL) AND (scope_as_of IS NOT NULL)))),
     CONSTRAINT run_steps_condition_check CHECK ((condition = ANY (ARRAY['success'::text, 'any'::text, 'failure'::text, 'always'::text, 'undo'::text]))),
@@ -3346,6 +3347,9 @@ COMMENT ON COLUMN run_steps.jobs_total IS 'Jobs admitted so far.';
 COMMENT ON COLUMN run_steps.copied_from IS 'The earlier run that has the jobs of a step that was not repeated.';
 COMMENT ON COLUMN run_steps.resumes IS 'The earlier runs whose finished jobs of this step are not repeated.';
 COMMENT ON COLUMN run_steps.is_cancelling IS 'It ends as cancelled once its started jobs have finished.';
+COMMENT ON COLUMN run_steps.is_watched IS 'It may need more items even if none of its items changes.';
+COMMENT ON COLUMN run_steps.is_slow IS 'Its workflow sleeps until the lanes process wakes it.';
+COMMENT ON COLUMN run_steps.woken_at IS 'The time of a wake-up that the workflow has yet to answer.';
 ALTER TABLE ONLY run_steps
     ADD CONSTRAINT run_steps_pkey PRIMARY KEY (run_id, step_id);
 ALTER TABLE ONLY run_steps

@@ -183,7 +183,10 @@ async def test_approval_keeps_one_row_and_one_timer_while_other_steps_pass(run_h
         await run_harness.wait_for_result(run_id)
 
     events = await read_events(run_harness, run_id)
-    assert Counter(map(get_kind, events))["timer_started"] == 1
+    timers = [
+        json.loads(each.user_metadata.summary.data) for each in events if get_kind(each) == "timer_started"
+    ]
+    assert [label for label in timers if "rows" not in label] == ["Timeout of step gate"]
     ((label, ending, text),) = (row for row in read_rows(events) if "gate" in row[0])
     assert (label, ending) == ("gate: approval", "failed")
     assert drop_duration(text) == "Step gate (approval) cancelled. Jobs: 1 cancelled."
@@ -346,6 +349,21 @@ async def test_lost_completion_is_repeated(run_harness, monkeypatch):
     async with fake_queue_worker(run_harness), lanes(run_harness):
         run_id = await run_harness.start(define(a=echo(), b=echo("a")))
         assert await run_harness.wait_for_result(run_id) == "completed"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("slow_tasks")
+async def test_row_that_is_never_ended_leaves_no_workflow_open(run_harness, monkeypatch):
+    monkeypatch.setattr(command_relay, "_complete_step", AsyncMock(return_value=False))
+    monkeypatch.setattr(run_activities, "_end_row", AsyncMock(return_value=True))
+    await register_tasks(run_harness)
+    async with lanes(run_harness):
+        run_id = await run_harness.start(define(a=echo()))
+        ref = await claim_when_shown(run_harness, run_id, 1)
+        await QueueHarness(run_harness.pool, run_harness.workspace_id).complete(ref)
+        assert await run_harness.wait_for_result(run_id) == "completed"
+
+    assert [row[1] for row in read_rows(await read_events(run_harness, run_id))] == ["open"]
 
 
 async def test_lone_wait_is_shown_by_its_timer_alone(run_harness):
