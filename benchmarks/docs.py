@@ -7,7 +7,7 @@ from typing import Final
 
 from benchmarks import publishing, scaling
 from benchmarks.estate import rendering as estate_rendering
-from benchmarks.peers import chain, rendering, runs, steady, waiting_tables
+from benchmarks.peers import chain, neighbours, rendering, runs, steady, waiting_tables
 from benchmarks.publishing import README, Document, Section, describe_origin
 from benchmarks.report import Bound, bounds_table
 from benchmarks.scan import rendering as scan_rendering
@@ -65,6 +65,7 @@ _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
     Section(SIZING_GUIDE, "steady"): ("steady", steady.split),
     Section(README, "waiting"): ("waiting", waiting_tables.section),
     Section(SIZING_GUIDE, "waiting"): ("waiting", waiting_tables.worker_memory),
+    Section(README, "neighbours"): ("neighbours", neighbours.section),
     Section(README, "idle"): ("bench", _idle),
     Section(README, "growth"): ("bench", _growth),
     Section(README, "lists"): ("bench", _lists),

@@ -4,6 +4,7 @@ import argparse
 import asyncio
 import os
 import re
+import sys
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping
@@ -16,10 +17,11 @@ from temporalio.client import Client
 from benchmarks import docs, latency, publishing, registry, work_kinds
 from benchmarks.cost import Cost
 from benchmarks.installation import announce, describe_servers, open_installation
-from benchmarks.peers import chain, runs, steady, waiting, waiting_app, waiting_tables
+from benchmarks.peers import baseline, chain, neighbours, runs, steady, waiting, waiting_app, waiting_tables
 from benchmarks.peers import work_kinds as recovery_kinds
 from benchmarks.peers.contenders import Contender, Peer, Registry, WorkQueue, open_peer
 from benchmarks.peers.model import HELD_JOBS, RECOVERY_LIMIT_S, Comparison, System, Workload
+from benchmarks.peers.queues.steady_loads import LOADS
 from benchmarks.waiting import wait_until
 from runlane.db.connection import open_pool
 from tests.support.paths import ROOT
@@ -45,12 +47,13 @@ The registry and pgqueuer have several, because they differ by less than a share
 WARM_UP: Final = 0.1
 """The size of the unmeasured load that begins the turn of each system, relative to a measured one."""
 LATENCY_JOBS: Final = 50
-PARTS: Final = ("throughput", "latency", "chain", "runs", "steady", "waiting", "recovery")
+PARTS: Final = ("throughput", "latency", "chain", "runs", "steady", "waiting", "recovery", "neighbours")
 RECORDED_PARTS: Final = {
     "chain": ("chains",),
     "runs": ("runs", "local_runs"),
     "steady": ("steady",),
     "waiting": ("waiting",),
+    "neighbours": ("neighbours",),
 }
 """The fields of `Comparison` that each part records in a file of its own, so that it can be run alone."""
 
@@ -61,7 +64,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="bench-peers",
         description="Compare Runlane with other queues. A run without options updates the docs. With just "
-        "`--only`, the parts chain, runs, steady and waiting update theirs.",
+        "`--only`, the parts chain, runs, steady, waiting and neighbours update theirs.",
     )
     systems, workloads = list(map(str, JOBS)), list(map(str, Workload))
     parser.add_argument(
@@ -74,6 +77,8 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--scale", type=_scale, default=1.0, help="multiplies the numbers of jobs")
     parser.add_argument("--smoke", action="store_true", help="one round at a tenth of the size")
+    parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS), help="of the part steady")
+    parser.add_argument("--against", metavar="COMMIT", default="", help="measure this commit first")
     return parser
 
 
@@ -226,19 +231,26 @@ async def _compare(options: argparse.Namespace, results: Comparison) -> None:
         if "runs" in options.only:
             await _measure_runs(contenders, options, results)
         if "steady" in options.only:
-            await steady.measure(contenders, options.scale, results.steady)
+            await steady.measure(contenders, options.loads, options.scale, results.steady)
             print(steady.table(asdict(results)))
         if "waiting" in options.only:
             await waiting.measure(contenders, options.scale, results.waiting)
             print(waiting_tables.tables(asdict(results)))
         if "recovery" in options.only:
             await _measure_recovery(contenders, results)
+        # This is last, because it replaces the release of the installation's own worker.
+        if "neighbours" in options.only and isinstance(own := contenders.get(System.REGISTRY), Registry):
+            await neighbours.measure(own, options.rounds, options.scale, results.neighbours)
+            print(neighbours.table(asdict(results)))
         announce("Stopping")
 
 
 def main() -> None:
     parser = _parser()
     options = parser.parse_args()
+    if options.against:
+        baseline.run_at(options.against, sys.argv[1:])
+        options.against = ""
     has_defaults = options == parser.parse_args([])
     has_default_sizes = has_defaults or options == parser.parse_args(["--only", *options.only])
     if "runs" in options.only:

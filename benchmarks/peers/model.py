@@ -108,6 +108,14 @@ class WaitingResults:
 
 
 @dataclass(slots=True)
+class NeighbourResults:
+    step_ms: dict[str, list[float]] = field(default_factory=dict)
+    """The CPU of a step in each round, by the label of its neighbour."""
+    element_ms: float = 0.0
+    result_delay_ms: float = 0.0
+
+
+@dataclass(slots=True)
 class Comparison:
     """All results. Parts that were not run are empty."""
 
@@ -126,6 +134,7 @@ class Comparison:
     """Those of Temporal alone, with local activities."""
     steady: SteadyResults = field(default_factory=SteadyResults)
     waiting: WaitingResults = field(default_factory=WaitingResults)
+    neighbours: NeighbourResults = field(default_factory=NeighbourResults)
 
     @classmethod
     def from_document(cls, document: Document) -> Self:

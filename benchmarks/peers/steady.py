@@ -1,7 +1,7 @@
 """The CPU of runs that wait for slow steps, signals, timers and children, with many of them under way."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -41,7 +41,9 @@ class _Driver:
     """Takes the name of a load and its number of runs."""
 
 
-async def measure(contenders: Mapping[System, Contender], scale: float, results: SteadyResults) -> None:
+async def measure(
+    contenders: Mapping[System, Contender], loads: Sequence[str], scale: float, results: SteadyResults
+) -> None:
     """Measure each system while it is idle, and then once with each load."""
     async with AsyncExitStack() as resources:
         drivers = {
@@ -54,7 +56,8 @@ async def measure(contenders: Mapping[System, Contender], scale: float, results:
         idle = partial(asyncio.sleep, IDLE_S * min(1, scale))
         idle_costs = await asyncio.gather(*(driver.measure(1, idle) for driver in drivers.values()))
         results.idle.update(zip(drivers, idle_costs, strict=True))
-        for name, load in LOADS.items():
+        for name in loads:
+            load = LOADS[name]
             runs = max(1, round(load.runs * scale))
             for system, driver in drivers.items():
                 cost = await driver.measure(runs, partial(driver.run_load, name, runs))

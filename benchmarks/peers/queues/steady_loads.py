@@ -9,6 +9,8 @@ from benchmarks.waiting import repeat
 
 WAIT_S: Final = 3
 """The duration of a slow step, of the wait for a signal, and of a timer."""
+LONG_WAIT_S: Final = 60
+QUICK_STEPS: Final = 10
 CHILDREN_AT_ONCE: Final = 100
 
 Execute = Callable[[str, int], Awaitable[object]]
@@ -20,14 +22,14 @@ class SteadyLoad:
     label: str
     workflow: str
     runs: int
-    """For the workflow `parent`, the children of a single run."""
+    """For a parent, the children of a single run."""
     at_once: int
     steps: int = 1
-    """The number of consecutive waits in one run."""
+    """The input of each run, and the multiple of `WAIT_S` over which the first runs start."""
 
     async def run(self, execute: Execute, runs: int) -> None:
         """Spread the first starts over one run's duration, and then replace each run that ends."""
-        if self.workflow == "parent":
+        if self.workflow.endswith("parent"):
             await execute(self.workflow, runs)
             return
         # The steps of a loop are all alike, so the duration of one is enough to spread them.
@@ -41,4 +43,8 @@ LOADS: Final = {
     "signal": SteadyLoad("A signal and a timer", "signal", 90, 30, steps=2),
     "loop": SteadyLoad(f"A loop of five steps of {WAIT_S} s", "loop", 60, 30, steps=5),
     "children": SteadyLoad("Each of 200 children", "parent", 200, CHILDREN_AT_ONCE),
+    "quick_children": SteadyLoad("Each of 200 children with an empty step", "quick_parent", 200, 1),
+    "quick": SteadyLoad("Ten empty steps, 16 runs at once", "quick", 160, 16, steps=0),
+    "parallel": SteadyLoad(f"Three parallel steps of {WAIT_S} s, 30 runs at once", "parallel", 150, 30),
+    "long": SteadyLoad(f"Three steps of {LONG_WAIT_S} s, 200 runs at once", "long", 200, 200, steps=10),
 }

@@ -27,7 +27,7 @@ from benchmarks.peers.queues.application import (
     open_handler,
     report_ready,
 )
-from benchmarks.peers.queues.steady_loads import CHILDREN_AT_ONCE, LOADS, WAIT_S
+from benchmarks.peers.queues.steady_loads import CHILDREN_AT_ONCE, LOADS, LONG_WAIT_S, QUICK_STEPS, WAIT_S
 from benchmarks.waiting import repeat
 
 TASK_QUEUE: Final = "bench-peer"
@@ -76,6 +76,29 @@ class SlowSteps:
             await _execute_step("slow_step")
 
 
+@workflow.defn(name="quick")
+class QuickSteps:
+    @workflow.run
+    async def run(self, count: int) -> None:
+        for _ in range(count or QUICK_STEPS):
+            await _execute_step("step")
+
+
+@workflow.defn(name="parallel")
+class ParallelSteps:
+    @workflow.run
+    async def run(self, _count: int) -> None:
+        await asyncio.gather(*(_execute_step("slow_step") for _ in range(3)))
+
+
+@workflow.defn(name="long")
+class LongSteps:
+    @workflow.run
+    async def run(self, _count: int) -> None:
+        for _ in range(3):
+            await _execute_step("long_step")
+
+
 @workflow.defn(name="signal")
 class SignalAndTimer:
     def __init__(self) -> None:
@@ -93,18 +116,29 @@ class SignalAndTimer:
         await _execute_step("step")
 
 
+async def _execute_children(name: str, count: int) -> None:
+    slots = asyncio.Semaphore(CHILDREN_AT_ONCE)
+
+    async def execute_child() -> None:
+        async with slots:
+            await workflow.execute_child_workflow(name, 1)
+
+    await _execute_step("step")
+    await asyncio.gather(*(execute_child() for _ in range(count)))
+
+
 @workflow.defn(name="parent")
 class Parent:
     @workflow.run
     async def run(self, count: int) -> None:
-        slots = asyncio.Semaphore(CHILDREN_AT_ONCE)
+        await _execute_children("steps", count)
 
-        async def execute_child() -> None:
-            async with slots:
-                await workflow.execute_child_workflow(SlowSteps.run, 1)
 
-        await _execute_step("step")
-        await asyncio.gather(*(execute_child() for _ in range(count)))
+@workflow.defn(name="quick_parent")
+class QuickParent:
+    @workflow.run
+    async def run(self, count: int) -> None:
+        await _execute_children("quick", count)
 
 
 class Producer:
@@ -161,11 +195,25 @@ async def work(_name: str) -> None:
     async def run_slow_step() -> None:
         await asyncio.sleep(WAIT_S)
 
+    @activity.defn(name="long_step")
+    async def run_long_step() -> None:
+        await asyncio.sleep(LONG_WAIT_S)
+
     worker = Worker(
         await Client.connect(os.environ[TEMPORAL_VARIABLE]),
         task_queue=TASK_QUEUE,
-        workflows=[Jobs, Run, SlowSteps, SignalAndTimer, Parent],
-        activities=[run_job, run_step, run_slow_step],
+        workflows=[
+            Jobs,
+            Run,
+            SlowSteps,
+            QuickSteps,
+            ParallelSteps,
+            LongSteps,
+            SignalAndTimer,
+            Parent,
+            QuickParent,
+        ],
+        activities=[run_job, run_step, run_slow_step, run_long_step],
         workflow_runner=UnsandboxedWorkflowRunner(),
         max_concurrent_activities=get_slots(),
     )
