@@ -44,13 +44,15 @@ async def test_worker_completes_immediate_and_delayed_items_in_both_claim_lanes(
 async def test_idle_claim_lane_claims_only_when_its_own_items_are_due(
     work_runner: RunnerHarness, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    claim_lanes, claim = set(), WorkExecutor.claim
+    claim_lanes, send = set(), WorkExecutor._send_claim
 
-    async def record_claim(executor: WorkExecutor, claim_lane: str) -> int:
-        claim_lanes.add(claim_lane)
-        return await claim(executor, claim_lane)
+    async def note_due_items(executor, request):
+        found = await send(executor, request)
+        if found.items or any(each.due_in is not None for each in found.outlooks.values()):
+            claim_lanes.update(request.capacity)
+        return found
 
-    monkeypatch.setattr(WorkExecutor, "claim", record_claim)
+    monkeypatch.setattr(WorkExecutor, "_send_claim", note_due_items)
     async with queue_worker(settings):
         await work_runner.enqueue("succeed", kind="read", delay=timedelta(days=1))
         await work_runner.enqueue("succeed", kind="unhandled", queue="extraction")
