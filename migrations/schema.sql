@@ -944,6 +944,9 @@ CREATE TABLE finding_locations (
     rechecked_at timestamp with time zone,
     ended_at timestamp with time zone,
     contents text[],
+    claimable text[] DEFAULT '{}'::text[] NOT NULL,
+    claimed_at timestamp with time zone,
+    places text[] DEFAULT '{}'::text[] NOT NULL,
     CONSTRAINT finding_locations_check CHECK (((status = 'open'::text) = (ended_at IS NULL))),
     CONSTRAINT finding_locations_status_check CHECK ((status = ANY (ARRAY['open'::text, 'resolved'::text, 'closed'::text]))),
     CONSTRAINT finding_locations_witness_check CHECK ((jsonb_typeof(witness) = 'object'::text))
@@ -4080,6 +4083,7 @@ CREATE TABLE tickets (
     handled_end timestamp with time zone,
     retest text,
     retested_at timestamp with time zone,
+    unfixed_reason text,
     CONSTRAINT tickets_check CHECK (((state = 'requested'::text) = (key IS NULL))),
     CONSTRAINT tickets_retest_check CHECK ((retest = ANY (ARRAY['running'::text, 'inconclusive'::text]))),
     CONSTRAINT tickets_state_check CHECK ((state = ANY (ARRAY['requested'::text, 'open'::text, 'closed'::text, 'missing'::text])))

@@ -424,6 +424,18 @@ class VulnerabilityBulkUpdated(EventPayload):
     reason: str | None = None
 
 
+class VulnerabilityClaimed(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
+    run_id: UUID | None = None
+    cause: str | None = None
+    reason: str | None = None
+
+
 class VulnerabilityCleared(EventPayload):
     vulnerability_id: UUID
     asset_id: UUID
@@ -727,6 +739,7 @@ EVENT_CLASSES: dict[str, type[EventPayload]] = {
     "target.withheld": TargetWithheld,
     "vulnerability.assigned": VulnerabilityAssigned,
     "vulnerability.bulk_updated": VulnerabilityBulkUpdated,
+    "vulnerability.claimed": VulnerabilityClaimed,
     "vulnerability.cleared": VulnerabilityCleared,
     "vulnerability.closed": VulnerabilityClosed,
     "vulnerability.detected": VulnerabilityDetected,

@@ -67,12 +67,21 @@ EMAIL_ADDRESS: Final = r"^[A-Za-z0-9.'+_-]+@[A-Za-z0-9.-]+$"
 
 TRIAGED: Final = "vulnerability.status.updated"
 CLEARED: Final = "vulnerability.cleared"
+CLAIMED: Final = "vulnerability.claimed"
 CLOSING_EVENTS: Final = ("vulnerability.resolved", "vulnerability.closed", TRIAGED)
-FOLLOW_UP_EVENTS: Final = (*CLOSING_EVENTS, "vulnerability.reopened")
+FOLLOW_UP_EVENTS: Final = (*CLOSING_EVENTS, "vulnerability.reopened", CLAIMED)
 """The events that a tracker receives for a finding that has a ticket, whatever its filter says."""
 
 _CLOSED_STATUSES: Final = ("resolved", "closed", "accepted", "false_positive")
 _FINDING_PREFIX: Final = "vulnerability."
+
+
+class UnfixedReason(StrEnum):
+    """A reason for closing a ticket that does not report a fix."""
+
+    NOT_PLANNED = "not_planned"
+    DUPLICATE = "duplicate"
+    INACTIVE = "inactive"
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +97,8 @@ class Ticket:
     closed_at: datetime | None
     """None if it is open."""
     body: str = ""
+    unfixed_reason: UnfixedReason | None = None
+    """Why it was closed, if that is known not to be a fix."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +136,7 @@ class PresetFilter:
 def list_presets(kind: IntegrationKind) -> dict[Preset, PresetFilter]:
     """Return the presets that a kind of integration can use. Trackers also learn when to close a ticket."""
     closing = (*CLOSING_EVENTS, CLEARED) if kind in TICKET_KINDS else ()
-    new = ("vulnerability.detected", "vulnerability.reopened", *closing)
+    new = ("vulnerability.detected", "vulnerability.reopened", *closing, CLAIMED)
     failures = (
         "workflow.run.failed",
         "workflow.run.held",

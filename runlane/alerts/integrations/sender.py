@@ -71,6 +71,7 @@ MAX_CONCURRENT_DELIVERIES: Final = 8
 _TICKET_CHANGES: Final = {
     EVENT_CATALOG.vulnerability.detected.name: None,
     EVENT_CATALOG.vulnerability.reopened.name: EVENT_CATALOG.integration.ticket.updated,
+    EVENT_CATALOG.vulnerability.claimed.name: EVENT_CATALOG.integration.ticket.updated,
     EVENT_CATALOG.vulnerability.resolved.name: EVENT_CATALOG.integration.ticket.closed,
     EVENT_CATALOG.vulnerability.closed.name: EVENT_CATALOG.integration.ticket.closed,
     **dict.fromkeys((TRIAGED, TICKET_REQUESTED, TICKET_RETESTED), EVENT_CATALOG.integration.ticket.updated),

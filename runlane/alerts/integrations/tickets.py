@@ -91,11 +91,14 @@ WHERE workspace_id = $1 AND integration_id = $2 AND subject = $3 AND url IS DIST
 """
 
 # Some trackers count whole seconds. In a tie, a ticket that was reopened does not return to its old closure.
+# A ticket whose reason changes to a fix reports that fix, even if it keeps the time of its closure.
 _STORE_VERSIONS: Final = """
 UPDATE tickets t SET updated_at = u.updated_at, closed_at = u.closed_at, checked_at = clock_timestamp(),
-  state = CASE WHEN u.closed_at IS NULL THEN 'open' ELSE 'closed' END
-FROM unnest($3::text[], $4::text[], $5::timestamptz[], $6::timestamptz[])
-  AS u (key, url, updated_at, closed_at)
+  state = CASE WHEN u.closed_at IS NULL THEN 'open' ELSE 'closed' END, unfixed_reason = u.unfixed_reason,
+  handled_closure = CASE WHEN t.unfixed_reason IS NULL OR u.unfixed_reason IS NOT NULL OR u.closed_at IS NULL
+                         THEN t.handled_closure END
+FROM unnest($3::text[], $4::text[], $5::timestamptz[], $6::timestamptz[], $7::text[])
+  AS u (key, url, updated_at, closed_at, unfixed_reason)
 WHERE t.workspace_id = $1 AND t.integration_id = $2 AND t.key = u.key AND t.url = u.url
   AND t.updated_at <= u.updated_at
   AND (t.state = 'open' AND t.updated_at = u.updated_at AND t.handled_closure = u.closed_at) IS NOT TRUE
@@ -257,7 +260,7 @@ async def end_attempt(
 
 async def store_versions(conn: Connection, ref: IntegrationRef, versions: Sequence[Ticket]) -> None:
     """Store the states of the findings' tickets. A version older than the stored one is ignored."""
-    if rows := [(each.key, each.url, each.updated_at, each.closed_at) for each in versions]:
+    if rows := [(e.key, e.url, e.updated_at, e.closed_at, e.unfixed_reason) for e in versions]:
         await conn.execute(_STORE_VERSIONS, ref.workspace_id, ref.integration_id, *zip(*rows, strict=True))
 
 

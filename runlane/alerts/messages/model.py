@@ -35,6 +35,7 @@ TITLES: Final = {
     TICKET_RETESTED: "{outcome}: {finding} on {endpoint}",
     "vulnerability.detected": "{severity}: {finding} on {endpoint}",
     "vulnerability.reopened": "{severity}, reopened: {finding} on {endpoint}",
+    "vulnerability.claimed": "Somebody has claimed the name. Was it you? {finding} on {endpoint}",
     "vulnerability.resolved": "Resolved: {finding} on {endpoint}",
     "vulnerability.closed": "Closed, no fix verified: {finding} on {endpoint}",
     "vulnerability.cleared": "Ended on {endpoint}, but open elsewhere: {finding}",

@@ -379,6 +379,9 @@ finding_locations = table(
     nullable("profile_key", sa.LargeBinary),  # Identifies the scan profile and location that reported it.
     nullable("witness", JSONB),  # What the application looked like when the finding was last seen.
     nullable("contents", ARRAY(sa.Text)),  # Digests of the names and secrets of its exposed files.
+    required("claimable", ARRAY(sa.Text), default="'{}'"),  # The names through which anyone could take over.
+    nullable("claimed_at", Timestamp),  # When a scan first saw that one of them has an owner.
+    required("places", ARRAY(sa.Text), default="'{}'"),  # The URLs other than `url` that it covers.
     required("siblings", ARRAY(INET), default="'{}'"),  # The addresses that the host had then.
     required("observed_id", sa.Uuid),  # Its entry in `run_observations`: for an exposure, the service.
     required("status", sa.Text, default="'open'"),

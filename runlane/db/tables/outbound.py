@@ -129,6 +129,7 @@ tickets = table(
     nullable("url", sa.Text),
     nullable("updated_at", Timestamp),  # By the tracker's clock, like `closed_at`.
     nullable("closed_at", Timestamp),
+    nullable("unfixed_reason", sa.Text),  # Why it was closed, if that is known not to be a fix.
     nullable("checked_at", Timestamp),
     nullable("attempted_at", Timestamp),  # The first attempt that may have created an unknown ticket.
     nullable("error", sa.Text),

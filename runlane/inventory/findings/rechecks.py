@@ -5,6 +5,9 @@ Check jobs, port scans and DNS lookups all give some. It is proof of a fix if th
 application, if the DNS record was deleted, or if the port is closed on a server that still answers. A scan
 that did not try gives none, and one without an answer waits for `silence`. `lifecycle` decides what follows.
 
+A check of a name that anyone can claim also passes once a stranger has claimed it. That is proof only if the
+job shows that the record, script tag or route no longer refers to the name.
+
 Source: `docs/adr/0036-resolve-only-on-proof.md`.
 """
 
@@ -44,7 +47,7 @@ from runlane.inventory.merging.planner_statistics import of_asset_sql
 from runlane.inventory.merging.sightings import CheckJob
 from runlane.inventory.merging.subjects import fetch_runs
 from runlane.scanning.catalog import PROBE_NAMES
-from runlane.scanning.tools.checks import select_checks
+from runlane.scanning.tools.checks import builtin_checks, select_checks
 from runlane.scanning.tools.outcomes import DENIED, FINDING_KEY_PREFIX, JobReason, finding_key
 
 _MAX_REASON_LENGTH: Final = 1_000
@@ -58,6 +61,11 @@ IS_TRACKED: Final = f"""(v.{IS_OPEN} OR l.status <> 'resolved' AND v.ended_at IS
 
 LOST_ADDRESS: Final = "The name no longer has the address on which it was seen."
 _CLOSED_PORT: Final = "Port {} is closed or filtered, while another service of its address answers."
+_DELETED_NAME: Final = "The zone's own server no longer has the name."
+_CLAIMED: Final = (
+    "Somebody has claimed {}, which this host still refers to. If that was you, mark the finding as resolved. "
+    "If not, remove the DNS record, script tag or route at once."
+)
 
 
 class Evidence(NamedTuple):
@@ -72,13 +80,14 @@ class Evidence(NamedTuple):
     proof: Proof | None = None
     has_answer: bool = True
     """Whether the job heard from the host at all. See `has_left_private_network` for an exception."""
+    is_claimed: bool = False
 
     @classmethod
     def from_row(
         cls, row: Record, reason: str, proof: Proof | None = None, *, has_answer: bool = True
     ) -> Self:
         """Read the first five fields from a row that begins with them."""
-        return cls._make((*row[:5], reason, proof, has_answer))
+        return cls._make((*row[:5], reason, proof, has_answer, False))
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +111,10 @@ class _Finding:
     tags: list[str]
     profile_key: bytes | None
     witness: dict[str, str] | None
+    claimable: list[str]
+    """The names or addresses through which anyone could take over."""
+    places: list[str]
+    """The URLs other than `url` that the finding covers."""
     has_other_service: bool
     """For UDP, whether the latest port scan of the job's address found an open port."""
 
@@ -123,6 +136,7 @@ class _Finding:
 _UNREPORTED: Final = f"""
 SELECT job.id AS job_id, v.id, l.id AS location_id, l.site = {ANY_NAME} AS is_of_service, l.service_id,
   host(l.address) AS address, l.key, v.check_id, l.port, v.protocol, l.url, v.tags, l.profile_key, l.witness,
+  l.claimable, l.places,
   v.protocol = 'udp' AND EXISTS (
     SELECT FROM ports p WHERE (p.workspace_id, p.asset_id, p.address) = (a.workspace_id, a.id, job.address)
       AND p.protocol = 'tcp' AND p.missed = 0 AND p.last_seen > job.observed_at - interval '2 days'
@@ -179,12 +193,17 @@ async def apply_rechecks(
             cause = (finding.id, CauseKind.MOVE, check.job.observed_at, reason)
             folds.append(NotSeen(*cause, location_ids=[finding.location_id], run_id=check.job.run_id))
             continue
-        job, outcome = check.job, _judge(finding, check.job, check.coverage, options.get(finding.job_id, {}))
+        job = check.job
+        source = (job.workspace_id, finding.id, finding.location_id, job.run_id, job.observed_at)
+        if check.coverage and (names := _find_remaining_references(finding, check.coverage)):
+            if _is_negative(finding, job, check.coverage) and finding.check_id in check.coverage.checks:
+                evidence.append(Evidence(*source, _CLAIMED.format(names[0]), is_claimed=True))
+            continue
+        outcome = _judge(finding, job, check.coverage, options.get(finding.job_id, {}))
         if outcome is None or (check.is_site_only and finding.is_of_service):
             continue
         if finding.has_lost_address:
             outcome = LOST_ADDRESS, None
-        source = (job.workspace_id, finding.id, finding.location_id, job.run_id, job.observed_at)
         reason = scrub_text(outcome[0][:_MAX_REASON_LENGTH])
         is_elsewhere = outcome[1] is None and has_left_private_network(finding.address, [check.address])
         evidence.append(Evidence(*source, reason, outcome[1], has_answer=job.reachable and not is_elsewhere))
@@ -225,17 +244,34 @@ def _judge(
     )
     if not (has_run or has_profile or (coverage.profile is None and _is_selected(finding, job, options))):
         return None
-    is_negative = (
-        can_prove_absence(job)
-        and has_run
-        and finding.check_id not in coverage.inconclusive_checks
-        and not (finding.url or "").startswith(tuple(inconclusive_urls(job.coverage)))
-    )
-    if not is_negative:
+    if not (has_run and _is_negative(finding, job, coverage)):
         return job.error or "The check got no recognizable response.", None
+    if finding.claimable and _get_references(finding, coverage) is None:
+        return "The check no longer matches, but the scan could not tell whether the name was claimed.", None
     if difference := _compare(finding, job, coverage):
         return f"The check no longer matches, but this may be another application: {difference}.", None
     return "The check passed on the same application.", Proof.CHECK
+
+
+def _is_negative(finding: _Finding, job: MergeJob, coverage: CheckCoverage) -> bool:
+    """Return whether a check that has run gave a clear answer at every place that the finding covers."""
+    unanswered = tuple(inconclusive_urls(job.coverage))
+    return (
+        can_prove_absence(job)
+        and finding.check_id not in coverage.inconclusive_checks
+        and not any(url.startswith(unanswered) for url in (finding.url or "", *finding.places))
+    )
+
+
+def _get_references(finding: _Finding, coverage: CheckCoverage) -> Sequence[str] | None:
+    return coverage.references.get(
+        f"{finding.check_id} {finding.url}", coverage.references.get(finding.check_id)
+    )
+
+
+def _find_remaining_references(finding: _Finding, coverage: CheckCoverage) -> list[str]:
+    """Return the finding's claimable names to which the host still refers."""
+    return sorted(set(finding.claimable).intersection(_get_references(finding, coverage) or ()))
 
 
 def _is_selected(finding: _Finding, job: MergeJob, options: Mapping[str, Any]) -> bool:
@@ -351,6 +387,7 @@ async def apply_port_scans(conn: Connection, scans: Sequence[PortScan], tracker:
 
 _OF_DELETED_NAMES: Final = f"""
 SELECT n.workspace_id, v.id, l.id, n.run_id, n.at, n.is_confirmed,
+  l.claimable <> '{{}}' AND (l.port IS NULL OR v.check_id = ANY ($6::text[])) AS is_about_name,
   l.port IS NULL OR EXISTS (
     SELECT FROM finding_locations o WHERE o.finding_id = v.id AND o.status = 'resolved'
       AND (o.address, o.port) = (l.address, l.port) {AS_LOOKUP}) AS is_settled
@@ -365,19 +402,21 @@ async def apply_deleted_names(conn: Connection, names: Sequence[Record], tracker
     """Update the findings of names that do not exist.
 
     Each row begins with the workspace, asset, run, time and whether the zone's own server says so.
-    This verifies only those about DNS records. A server keeps its weakness when it loses a name, so
-    unless its fix is verified under another name, this is a try without an answer.
+    This verifies only those about DNS records, or about an unclaimed site of the name. A server keeps its
+    weakness when it loses a name, so unless its fix is verified under another name, this is a try without an
+    answer.
     """
-    evidence = [
-        Evidence.from_row(
-            row, "The zone's own server no longer has the name.", Proof.NAME, has_answer=row["is_settled"]
-        )
-        if row["is_confirmed"]
-        else Evidence.from_row(row, "The name no longer resolves.", has_answer=False)
-        for row in (
-            await conn.fetch(_OF_DELETED_NAMES, *columns([each[:5] for each in names])) if names else ()
-        )
-    ]
+    if not names:
+        return
+    site_checks = [check.id for check in builtin_checks().values() if check.finds_unclaimed_site]
+    evidence = []
+    for row in await conn.fetch(_OF_DELETED_NAMES, *columns([each[:5] for each in names]), site_checks):
+        if not row["is_confirmed"]:
+            evidence.append(Evidence.from_row(row, "The name no longer resolves.", has_answer=False))
+        elif row["is_about_name"]:
+            evidence.append(Evidence.from_row(row, _DELETED_NAME, Proof.CHECK))
+        else:
+            evidence.append(Evidence.from_row(row, _DELETED_NAME, Proof.NAME, has_answer=row["is_settled"]))
     await apply_evidence(conn, evidence, tracker)
 
 
@@ -417,9 +456,11 @@ async def count_evidence(
         return
     await locks.lock_findings(conn, [each.workspace_id for each in evidence])
     runs = await fetch_runs(conn, (each.run_id for each in evidence))
-    grouped: dict[tuple[UUID, UUID, datetime, str, Proof | None], set[UUID]] = defaultdict(set)
+    grouped: dict[tuple[UUID, UUID, datetime, str, Proof | None, bool], set[UUID]] = defaultdict(set)
     for each in evidence:
-        grouped[each.finding_id, each.run_id, each.at, each.reason, each.proof].add(each.location_id)
+        grouped[each.finding_id, each.run_id, each.at, each.reason, each.proof, each.is_claimed].add(
+            each.location_id
+        )
     causes = [
         NotSeen(
             finding_id,
@@ -429,13 +470,15 @@ async def count_evidence(
             proof,
             location_ids,
             runs[run_id]["created_at"],
-            is_retest=runs[run_id]["rescan_of"] is not None,
+            is_rescan=runs[run_id]["rescan_of"] is not None,
+            is_retest=runs[run_id]["rescan_of"] == finding_id,
+            is_claimed=is_claimed,
             run_id=run_id,
         )
-        for (finding_id, run_id, at, reason, proof), location_ids in grouped.items()
+        for (finding_id, run_id, at, reason, proof, is_claimed), location_ids in grouped.items()
     ]
     states = await apply_causes(conn, causes, publish)
-    for finding_id, run_id, at, reason, proof in grouped:
+    for finding_id, run_id, at, reason, proof, _ in grouped:
         is_retested = runs[run_id]["rescan_of"] == finding_id and finding_id in states
         if proof and is_retested and states[finding_id].is_verified:
             await conn.execute(_RECORD_PASSED, finding_id, run_id, at, reason)

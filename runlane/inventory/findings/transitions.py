@@ -29,6 +29,7 @@ from runlane.inventory.findings.lifecycle import (
     FindingStatus,
     FixReported,
     Location,
+    NotSeen,
     Triaged,
     decide,
 )
@@ -229,6 +230,11 @@ def _build_events(
         if isinstance(cause, Triaged):
             updated = VulnerabilityStatusUpdated(**finding, before=before, after=after, reason=cause.reason)
             yield finding_event(leaves.status.updated, updated, row, **about)
+        elif isinstance(cause, NotSeen) and change.after.is_claimed and not change.before.is_claimed:
+            claimed = VulnerabilityChanged(
+                **finding, run_id=cause.run_id, cause=cause.kind, reason=change.explanation
+            )
+            yield finding_event(leaves.claimed, claimed, row, **about)
         elif after != before and row["is_announced"]:
             changed = VulnerabilityChanged(
                 **finding, run_id=cause.run_id, cause=cause.kind, reason=change.explanation

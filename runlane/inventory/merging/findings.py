@@ -127,12 +127,14 @@ RETURNING {finding_columns_sql("v")}, v.fingerprint, v.{IS_DISMISSED} AS is_dism
 _SIGHTINGS: Final = """json_to_recordset($rows::text::json) AS r (
   workspace_id uuid, finding_id uuid, asset_ids uuid[], address inet, port int, protocol text, key bytea,
   site bytea, url text, tool_id text, profile_key bytea, witness jsonb, first_seen timestamptz,
-  last_seen timestamptz, run_started_at timestamptz, contents text[])"""
+  last_seen timestamptz, run_started_at timestamptz, contents text[], claimable text[], places text[])"""
 
 # A dismissal still covers the contents that one scan has missed. Equal times mean chunks of one scan.
+# Claimable names add up, because one of several may be taken while the others keep the check matching.
 _UPSERT_LOCATIONS: Final = f"""
 INSERT INTO finding_locations AS v (workspace_id, finding_id, observed_id, asset_id, service_id, address,
-  port, key, site, url, tool_id, profile_key, witness, siblings, first_seen, last_seen, contents)
+  port, key, site, url, tool_id, profile_key, witness, siblings, first_seen, last_seen, contents, claimable,
+  places)
 SELECT DISTINCT ON (a.id, r.key, r.address) r.workspace_id, r.finding_id, r.finding_id, a.id,
   (SELECT id FROM asset_services
    WHERE (workspace_id, asset_id, port, protocol) = (r.workspace_id, a.id, r.port, r.protocol)
@@ -141,12 +143,12 @@ SELECT DISTINCT ON (a.id, r.key, r.address) r.workspace_id, r.finding_id, r.find
   CASE WHEN r.address IS NULL THEN '{{}}' WHEN a.addresses <> '{{}}' THEN a.addresses ELSE ARRAY(
     SELECT DISTINCT address FROM ports
     WHERE workspace_id = r.workspace_id AND asset_id = a.id AND missed = 0 AND closed_at IS NULL) END,
-  r.first_seen, r.last_seen, r.contents
+  r.first_seen, r.last_seen, r.contents, r.claimable, r.places
 FROM {_SIGHTINGS}, unnest(r.asset_ids) wanted, {lookup_sql("assets", "id = wanted")} a
 ORDER BY a.id, r.key, r.address, r.last_seen DESC
 ON CONFLICT (workspace_id, asset_id, key, address) DO UPDATE SET
   service_id = coalesce(excluded.service_id, v.service_id),
-  {assign_sql("v", ("tool_id", "url", "site"), _IS_PREFERRED)},
+  {assign_sql("v", ("tool_id", "url", "site", "places"), _IS_PREFERRED)},
   {assign_sql("v", ("profile_key",), f"{_IS_PREFERRED} AND {_HAS_PROFILE}")},
   {assign_sql("v", ("siblings",))},
   contents = CASE WHEN excluded.contents IS NULL THEN v.contents
@@ -154,6 +156,9 @@ ON CONFLICT (workspace_id, asset_id, key, address) DO UPDATE SET
                     OR (SELECT f.{IS_DISMISSED} FROM vulnerabilities f WHERE f.id = v.finding_id)
                   THEN ARRAY(SELECT DISTINCT unnest(v.contents || excluded.contents))
                   ELSE excluded.contents END,
+  claimable = CASE WHEN v.ended_at IS NOT NULL THEN excluded.claimable
+                   ELSE ARRAY(SELECT DISTINCT unnest(v.claimable || excluded.claimable) ORDER BY 1) END,
+  claimed_at = CASE WHEN v.claimed_at > excluded.last_seen THEN v.claimed_at END,
   witness = CASE WHEN NOT {_IS_PREFERRED} THEN v.witness
                  WHEN excluded.tool_id = v.tool_id THEN coalesce(excluded.witness, v.witness)
                  ELSE excluded.witness END,
@@ -205,7 +210,8 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
         of_tool = [job for job in jobs if job.tool_id == tool_id]
         async for chunk in read_ahead(chunks(of_tool, FindingRecord, others=crawls)):
             own = filter_own_records(chunk, assets, tracker)
-            if seen := await folding.apply([Sighting(checks[job.job_id], record) for _, job, record in own]):
+            reported = [Sighting(checks[job.job_id], record) for _, job, record in own]
+            if seen := await folding.apply(conn, reported):
                 seen = await join_wider_findings(conn, seen)
                 await adopt_former_keys(conn, seen, tracker)
                 await assign_findings(conn, seen, tracker)
@@ -342,6 +348,8 @@ def _location_row(observed: Observation[Sighting], finding_id: UUID) -> dict[str
         "site": _bytea(sighting.site),
         "profile_key": profile_key and _bytea(profile_key),
         "witness": (coverage and coverage.witness) or None,
+        "claimable": record.claimable,
+        "places": sighting.places,
         "run_started_at": sighting.check.run_started_at,
     }
 

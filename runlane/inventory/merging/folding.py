@@ -1,8 +1,9 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The lesser findings that are part of a missing login, a debug mode or a listing, and have the same fix.
 
 An open Alertmanager also shows its metrics, profiler and debug variables. That is one finding. If any of them
 is still open once the application has a login, it becomes a finding of its own. Likewise, the folders below a
-listed folder are part of its finding.
+listed folder are part of its finding. They stay part of it, so it is open until none of them is listed.
 """
 
 import itertools
@@ -11,7 +12,10 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 from uuid import UUID
 
-from runlane.inventory.merging.observations import chunks, read_ahead
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.inventory.findings.locations import finding_sql, of_host_sql
+from runlane.inventory.merging.observations import chunks, inconclusive_urls, read_ahead
 from runlane.inventory.merging.sightings import CheckJob, Sighting
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import search
@@ -32,11 +36,30 @@ class _Fold:
     cause: FindingRecord
 
 
+@dataclass(frozen=True, slots=True)
+class _Tree:
+    """The stored location of a listed folder that has listed folders below it."""
+
+    key: bytes
+    url: str
+    places: list[str]
+
+
+_TREES: Final = f"""
+SELECT l.key, l.url, l.places FROM {of_host_sql("$1", "$2")} l, {finding_sql("l")} v
+WHERE l.places <> '{{}}' AND l.status = 'open' AND v.ended_at IS NULL ORDER BY l.url
+"""
+
+
 @dataclass(slots=True)
 class Folding:
     """The folds of one merge. A job's records may be spread over several of its chunks."""
 
     _by_job: dict[UUID, dict[bytes, _Fold]] = field(default_factory=dict)
+    _listed: dict[UUID, set[str]] = field(default_factory=dict)
+    """The URLs of each job's listed folders."""
+    _trees: dict[UUID, list[_Tree]] = field(default_factory=dict)
+    """Those of each job's host, from before the job was merged."""
 
     @property
     def reasons(self) -> dict[tuple[UUID, bytes], str]:
@@ -47,7 +70,7 @@ class Folding:
             for key, fold in folds.items()
         }
 
-    async def apply(self, sightings: Sequence[Sighting]) -> list[Sighting]:
+    async def apply(self, conn: Connection, sightings: Sequence[Sighting]) -> list[Sighting]:
         """Leave out the lesser sightings, and name them in the description of their cause."""
         kept = []
         for each in sightings:
@@ -59,8 +82,27 @@ class Folding:
                 description = f"{record.description or ''} This finding includes: {'; '.join(names)}."
                 each.record = replace(record, description=description.lstrip())
             if record.key not in folds:
-                kept.append(each)
+                is_listing = record.check == _LISTING_CHECK and record.url is not None
+                kept.append(await self._place_listing(conn, each) if is_listing else each)
         return kept
+
+    async def _place_listing(self, conn: Connection, sighting: Sighting) -> Sighting:
+        """Give a listed folder the folders below it, and keep it in the open finding that it was part of."""
+        check, record = sighting.check, sighting.record
+        job, top = check.job, str(record.url)
+        if job.job_id not in self._trees:
+            self._trees[job.job_id] = await query.fetch_all(
+                conn, _TREES, _Tree, job.workspace_id, check.asset_id
+            )
+        places = set(self._listed[job.job_id])
+        unanswered = tuple(inconclusive_urls(job.coverage))
+        for tree in self._trees[job.job_id]:
+            places.update(url for url in tree.places if url.startswith(unanswered))
+            if top in tree.places:
+                description = f"{record.description or ''} Folders below this one are still listed.".lstrip()
+                record = replace(record, key=tree.key, url=tree.url, description=description)
+                top = tree.url
+        return Sighting(check, record, sorted(url for url in places - {top} if url.startswith(top)))
 
     async def _get_folds(self, check: CheckJob) -> dict[bytes, _Fold]:
         if check.job.job_id not in self._by_job:
@@ -73,6 +115,7 @@ class Folding:
                     causes |= dict.fromkeys(places, record)
                     if _is_lesser(record):
                         lesser.append(record)
+            self._listed[check.job.job_id] = {str(e.url) for e in lesser if e.check == _LISTING_CHECK}
             self._by_job[check.job.job_id] = {
                 record.key: _Fold(record, causes[record.check, directory])
                 for record in lesser

@@ -31,7 +31,14 @@ from uuid import UUID
 from runlane.bridge.events import Envelope
 from runlane.core.addresses import parse_address
 from runlane.core.errors import Defect
-from runlane.core.hosts import MalformedHost, is_service_name, is_under, normalize_host, normalize_name
+from runlane.core.hosts import (
+    MAX_NAME_LENGTH,
+    MalformedHost,
+    is_service_name,
+    is_under,
+    normalize_host,
+    normalize_name,
+)
 from runlane.inventory.merging.mentions import Doubt, Lead, OriginKind, find_leads
 from runlane.scanning.tools import Record
 from runlane.scanning.tools.outcomes import JobReason
@@ -468,6 +475,9 @@ class CheckCoverage:
     witness: Mapping[str, str] = field(default_factory=dict)
     """Descriptions that identify the application. A key that is a path applies to the findings below it, and
     a `finding_key` to that finding."""
+    references: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """The names that the records, script tags or routes of an earlier finding now refer to, by `CHECK` or
+    `CHECK URL`."""
 
     def profile_key(self, tool_id: str) -> bytes | None:
         """Return a hash that is equal for two vulnerability scans if they ran the same set of checks.
@@ -488,6 +498,7 @@ def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
     try:
         fields = Fields.from_raw(dict(coverage))
         witness = Fields.from_raw(coverage.get("witness", {}))
+        references = Fields.from_raw(coverage.get("references", {}))
         selection = (
             _read_check_ids(fields, "checks"),
             fields.excerpt("profile", 16_384),
@@ -496,6 +507,7 @@ def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
             _read_check_ids(fields, "ruled_out"),
             _read_check_ids(fields, "verified", 4_000),
             {name: witness.text(name, 1_000) for name in witness.values},
+            {name: references.texts(name, MAX_NAME_LENGTH, MAX_CHECKS) for name in references.values},
         )
         if coverage.get("url") is None:
             port = fields.integer_or_none("port", 1, 65_535)

@@ -81,6 +81,8 @@ class Sighting:
 
     check: CheckJob
     record: FindingRecord
+    places: Sequence[str] = ()
+    """The URLs other than the record's that its finding covers."""
     address: str | None = field(init=False)
     site: bytes = field(init=False)
     """Equal for hosts and ports that show this weakness of one site. Empty if it depends on no name."""

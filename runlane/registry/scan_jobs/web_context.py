@@ -28,7 +28,7 @@ SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
     SELECT DISTINCT concat_ws(' ', v.check_id, place.url) FROM finding_locations l
     JOIN vulnerabilities v ON v.id = l.finding_id
     CROSS JOIN LATERAL (
-      SELECT l.url
+      SELECT unnest(l.places || l.url) AS url
       UNION
       SELECT m ->> 'matched_at' FROM jsonb_array_elements(v.matches) m
       WHERE '{PER_FOLDER}' = ANY (v.tags) AND m ->> 'host_id' = l.asset_id::text) place
@@ -73,7 +73,7 @@ async def get_web_context(
     - `url`: the port's URL, if it speaks HTTP.
     - `was_web`: whether the port is known to speak HTTP.
     - `known_findings`: the open and recently ended findings of the service, or of the name if the job has no
-      port, each as `CHECK` or `CHECK URL`. A folder's finding has an entry for each of its files.
+      port, each as `CHECK` or `CHECK URL`. A folder's finding has an entry for each file or folder in it.
     - `known_secrets`: the secrets among them, if any, each as `CHECK DISCRIMINATOR`.
     - `zones`: for a DNS server, the domain targets of its network, with the run's own first.
     - `ranges`: for a domain, the run's address and CIDR targets in its network.

@@ -20,7 +20,7 @@ from runlane.core.hosts import is_under
 from runlane.scanning.probes.egress import Egress
 from runlane.scanning.probes.job import EgressDenied
 from runlane.scanning.probes.network_checks import CheckResults
-from runlane.scanning.probes.resolver import DnsLookupError, Resolver, read_name_servers
+from runlane.scanning.probes.resolver import DnsLookupError, QueryLog, Resolver, read_name_servers
 
 DNS_PORT: Final = 53
 MAX_ALIASES: Final = 16
@@ -76,6 +76,26 @@ async def find_dangling_alias(resolver: Resolver, host: str) -> list[str] | None
     return None
 
 
+def list_names(log: QueryLog) -> list[str]:
+    """Return the names that some lookups asked about, and those that their aliases led to."""
+    names = set()
+    for _, response in log:
+        names.add(response.question[0].name)
+        aliases = (each for each in response.answer if each.rdtype == dns.rdatatype.CNAME)
+        names.update(rdata.target for each in aliases for rdata in each)
+    return sorted({name.to_text(omit_final_dot=True).lower() for name in names})
+
+
+async def follow_name(resolver: Resolver, host: str) -> tuple[list[str], tuple[str, ...]]:
+    """Return the aliases that a name leads through outside its own domain, in order, and its addresses."""
+    response = await resolver.query(dns.name.from_text(f"{host}."), "A")
+    aliases = [
+        each[0].target.to_text(omit_final_dot=True).lower() for each in response.resolve_chaining().cnames
+    ]
+    domain = find_registered_domain(host) or host
+    return [name for name in aliases if not is_under(name, domain)], await resolver.addresses(host)
+
+
 async def is_claimable(resolver: Resolver, name: str) -> bool:
     """Return whether a stranger could create a missing name, at a provider or by registering its domain."""
     if any(is_under(name.lower(), suffix) for suffix in _SELF_SERVICE_DOMAINS):
@@ -84,10 +104,13 @@ async def is_claimable(resolver: Resolver, name: str) -> bool:
     return domain is not None and await resolver.records(domain, "SOA") is None
 
 
-async def check_targets(resolver: Resolver, kind: str, targets: Iterable[str]) -> CheckResults:
+async def check_targets(
+    resolver: Resolver, kind: str, targets: Iterable[str], claimable: set[str]
+) -> CheckResults:
     """Check that the hosts in the records of a `kind`, `mx` or `ns`, have addresses.
 
     Returns the results of `dangling-KIND` and `stale-KIND`. After a failed lookup, neither passes.
+    The names that anyone could claim are added to `claimable`.
 
     Raises:
         DnsLookupError: A lookup failed, and the other hosts gave no finding.
@@ -102,6 +125,8 @@ async def check_targets(resolver: Resolver, kind: str, targets: Iterable[str]) -
                 chain = await find_dangling_alias(resolver, host) or [host]
                 is_free = await resolver.records(chain[-1], "A") is None
                 state = "dangling" if is_free and await is_claimable(resolver, chain[-1]) else "stale"
+                if state == "dangling":
+                    claimable.add(chain[-1].lower())
                 reason = "NXDOMAIN" if is_free else "no address"
                 found[f"{state}-{kind}"].append(f"{kind.upper()} {' -> '.join(chain)} ({reason})")
         except DnsLookupError as error:
@@ -187,9 +212,11 @@ def _is_from_zone(response: dns.message.Message) -> bool:
     return bool(response.flags & dns.flags.AA) and not is_filter
 
 
-async def check_name_servers(egress: Egress, resolver: Resolver, zone: str, hosts: list[str]) -> CheckResults:
+async def check_name_servers(
+    egress: Egress, resolver: Resolver, zone: str, hosts: list[str], claimable: set[str]
+) -> CheckResults:
     """Check that a zone's name servers exist and serve it. A silent one keeps its check from passing."""
-    results = await check_targets(resolver, "ns", hosts)
+    results = await check_targets(resolver, "ns", hosts, claimable)
     if len(hosts) <= MAX_TARGETS:
         results["lame-ns"] = None
     hosts = hosts[:MAX_TARGETS]
@@ -205,6 +232,8 @@ async def check_name_servers(egress: Egress, resolver: Resolver, zone: str, host
         elif not (response.answer and response.flags & dns.flags.AA):
             evidence = f"NS {host} does not serve the zone ({dns.rcode.to_text(response.rcode())})"
             results[check] = "\n".join(filter(None, (results.get(check), evidence)))
+            if check == "dangling-ns":
+                claimable.add(host)
     return results
 
 

@@ -23,6 +23,11 @@ from runlane.scanning.tools.checks.model import Proof
 from runlane.scanning.tools.outcomes import finding_key
 
 _SINKHOLES: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104  # Filtering resolvers answer with these.
+_CLAIMABLE_CHECKS: Final = frozenset({
+    "dangling-cname", "dangling-mx", "dangling-ns", "dkim-claimable-key", "dmarc-claimable-reports",
+    "spf-allows-anyone",
+})  # fmt: skip
+"""The checks that also pass once a stranger has claimed the missing name. A group has at most one."""
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
@@ -31,6 +36,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     An IP address gives an empty result. A check that gave no definite answer is left out of the result's list
     of completed checks (`coverage`). If the name or record does not exist for this resolver, which may only
     be its view, the checks are `ruled_out`. Those of earlier findings are `verified` if the zone agrees.
+    `references` has the names that the records of an earlier finding about a claimable name now lead to.
     """
     host = target_host(job.target)
     if parse_address(host) is not None:
@@ -39,6 +45,8 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     results: CheckResults = {}
     proofs: dict[str, Proof] = {}
     ruled_out: list[str] = []
+    claimable: dict[str, set[str]] = {}
+    references: dict[str, list[str]] = {}
     for pattern, run in (
         ("*-cname", checker.check_alias),
         ("dns-internal-address", checker.check_addresses),
@@ -60,8 +68,14 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
                     proofs |= {each: checker.prove(each, text) for each in ids if (text := results.get(each))}
                 except DnsLookupError as error:
                     job.omissions.add(str(error))
-    coverage = await emit_findings(checks, results, proofs, {"host": host}, emit)
+            for check_id in _CLAIMABLE_CHECKS.intersection(ids):
+                claimable[check_id] = checker.claimable
+                if check_id in job.target.known_findings:
+                    references[check_id] = checker.list_references()
+    coverage = await emit_findings(checks, results, proofs, {"host": host}, emit, claimable)
     coverage |= {"ruled_out": ruled_out, "verified": checker.verified}
+    if references:
+        coverage["references"] = references
     if results:
         coverage["witness"] = await _describe_view(Resolver(job.options.resolver), host) | checker.witness
     return ProbeResult(reachable=bool(results or ruled_out), coverage=coverage)
@@ -81,6 +95,8 @@ class _NameChecker:
     def __init__(self, job: ProbeJob, host: str) -> None:
         self.witness: dict[str, str] = {}
         self.verified: list[str] = []
+        self.claimable: set[str] = set()
+        """The names that the current group has found to be claimable."""
         self._job = job
         self._host = host
         self._egress = Egress(job.options)
@@ -96,6 +112,11 @@ class _NameChecker:
         # The name's mail records are read once for several groups.
         self._log[:] = [each for each in self._log if _get_question(each[1]) in self._mail_questions]
         self._other_proofs.clear()
+        self.claimable = set()
+
+    def list_references(self) -> list[str]:
+        """Return the other names that the current group has followed the name's records to."""
+        return [name for name in dns_targets.list_names(self._log) if name != self._host]
 
     def prove(self, check_id: str, evidence: str) -> Proof:
         """Describe the current group's requests, without the addresses that have no part in the finding."""
@@ -130,6 +151,8 @@ class _NameChecker:
             return None
         evidence = f"{' -> '.join(chain)} (NXDOMAIN)" if chain else None
         is_claimable = chain is not None and await dns_targets.is_claimable(self._resolver, chain[-1])
+        if chain and is_claimable:
+            self.claimable.add(chain[-1].lower())
         return {
             "dangling-cname": evidence if is_claimable else None,
             "stale-cname": None if is_claimable else evidence,
@@ -151,7 +174,7 @@ class _NameChecker:
         if not delegation.servers:
             return None
         results = await dns_targets.check_name_servers(
-            self._egress, self._resolver, self._host, delegation.servers
+            self._egress, self._resolver, self._host, delegation.servers, self.claimable
         )
         if delegation.has_parent_answered:
             self.witness |= {finding_key(each, None): "seen at the parent zone" for each in ids}
@@ -179,26 +202,28 @@ class _NameChecker:
 
     async def check_mail_servers(self, _: list[str]) -> CheckResults | None:
         mail = await self._read_mail_records()
-        return await dns_targets.check_targets(self._resolver, "mx", mail.servers) if mail else None
+        if mail is None:
+            return None
+        return await dns_targets.check_targets(self._resolver, "mx", mail.servers, self.claimable)
 
     async def check_spf(self, _: list[str]) -> CheckResults | None:
         if (mail := await self._read_mail_records()) is None:
             return None
         return await mail_policies.check_spf(
-            self._resolver, self._host, mail.spf, is_needed=mail.is_mail_domain
+            self._resolver, self._host, mail.spf, self.claimable, is_needed=mail.is_mail_domain
         )
 
     async def check_dmarc(self, _: list[str]) -> CheckResults | None:
         mail = await self._read_mail_records()
         if mail is None or not mail.is_mail_domain:
             return None
-        return await mail_policies.check_dmarc(self._resolver, self._host)
+        return await mail_policies.check_dmarc(self._resolver, self._host, self.claimable)
 
     async def check_dkim(self, _: list[str]) -> CheckResults | None:
         mail = await self._read_mail_records()
         if mail is None or not mail.is_mail_domain:
             return None
-        return await mail_policies.check_dkim(self._job, self._resolver, self._host)
+        return await mail_policies.check_dkim(self._job, self._resolver, self._host, self.claimable)
 
     async def check_mta_sts(self, _: list[str]) -> CheckResults | None:
         mail = await self._read_mail_records()

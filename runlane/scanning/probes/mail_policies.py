@@ -1,7 +1,8 @@
 """The checks of a domain's SPF, DMARC and MTA-STS policies, and of its DKIM keys.
 
 The libraries for these send their own blocking queries and requests, which would bypass the job's resolver,
-exclusions and rate limit. Each check raises `DnsLookupError` if it is inconclusive.
+exclusions and rate limit. Each check raises `DnsLookupError` if it is inconclusive, and adds the names
+that anyone could claim to its argument `claimable`.
 """
 
 import base64
@@ -53,10 +54,10 @@ def select_spf(texts: Sequence[str]) -> list[str]:
 
 
 async def check_spf(
-    resolver: Resolver, host: str, records: Sequence[str], *, is_needed: bool
+    resolver: Resolver, host: str, records: Sequence[str], claimable: set[str], *, is_needed: bool
 ) -> CheckResults:
     """Evaluate a name's SPF `records` for a server that they do not list. Source: RFC 7208."""
-    spf = _SpfEvaluation(resolver)
+    spf = _SpfEvaluation(resolver, claimable)
     qualifier, term = await spf.evaluate(host, records) if records else ("?", "")
     missing = None
     if qualifier == "?" and is_needed and not spf.errors:
@@ -73,6 +74,7 @@ async def check_spf(
 @dataclass(slots=True)
 class _SpfEvaluation:
     resolver: Resolver
+    claimable: set[str]
     errors: list[str] = field(default_factory=list)
     lookups: int = 0
     missing: list[str] = field(default_factory=list)
@@ -108,6 +110,7 @@ class _SpfEvaluation:
             included = select_spf(await self.resolver.texts(target)) if is_nested else []
             is_missing = not included and await self.resolver.records(target, "A") is None
             if is_missing and qualifier == "+" and await is_claimable(self.resolver, target):
+                self.claimable.add(target)
                 return "+", f"{domain} has the term {term}, a name that anyone can register."
             self.missing += [target] if is_missing and kind != "ptr" else []
             if len(self.missing) > _MAX_VOID_LOOKUPS:
@@ -136,7 +139,7 @@ def _is_huge(text: str) -> bool:
     return network.prefixlen < _MIN_PREFIX[network.version]
 
 
-async def check_dmarc(resolver: Resolver, host: str) -> CheckResults:
+async def check_dmarc(resolver: Resolver, host: str, claimable: set[str]) -> CheckResults:
     """Check the DMARC record of a name, or else that of its nearest parent. Source: RFC 7489."""
     owner, domain = host, find_registered_domain(host) or host
     while not (records := await _read_records(resolver, f"_dmarc.{owner}", "DMARC1")) and owner != domain:
@@ -164,6 +167,7 @@ async def check_dmarc(resolver: Resolver, host: str) -> CheckResults:
     )
     with suppress(DnsLookupError):  # The policy's own results stand.
         free = [each for each in domains[:MAX_TARGETS] if await resolver.records(each, "SOA") is None]
+        claimable.update(free)
         if free or not domains[MAX_TARGETS:]:
             results["dmarc-claimable-reports"] = (
                 f"Reports go to {', '.join(free)} (NXDOMAIN)." if free else None
@@ -171,7 +175,7 @@ async def check_dmarc(resolver: Resolver, host: str) -> CheckResults:
     return results
 
 
-async def check_dkim(job: ProbeJob, resolver: Resolver, host: str) -> CheckResults:
+async def check_dkim(job: ProbeJob, resolver: Resolver, host: str, claimable: set[str]) -> CheckResults:
     """Check the keys under `DKIM_SELECTORS`. After a failed lookup, no check passes."""
     ids = ("dkim-weak-key", "dkim-short-key", "dkim-testing", "dkim-claimable-key")
     found: dict[str, list[str]] = {check: [] for check in ids}
@@ -181,6 +185,7 @@ async def check_dkim(job: ProbeJob, resolver: Resolver, host: str) -> CheckResul
             records, target = await resolver.resolve_texts(name)
             is_missing = not records and target != name and await resolver.records(target, "TXT") is None
             if is_missing and await is_claimable(resolver, target):
+                claimable.add(target)
                 found["dkim-claimable-key"].append(f"{name} is an alias of {target} (NXDOMAIN).")
             for record in records:
                 for check, fault in _find_key_faults(record):

@@ -97,6 +97,15 @@ class PageChecks:
             raise Unanswered(f"tested only {MAX_PARAMETERS} parameters of a page")
         return None
 
+    def describe_finding(self, page: Url) -> dict[str, object]:
+        """Return the fields of a page's finding about claimable scripts."""
+        hosts = (host for host, proof in self._claims.items() if proof and page in self._script_hosts[host])
+        return {"claimable": sorted(hosts)}
+
+    def list_owned_hosts(self) -> list[str]:
+        """Return the hosts of the site's scripts that were looked up, and that nobody else can claim."""
+        return sorted(host for host, proof in self._claims.items() if proof is None)
+
     def _list_variants(self, check: Check, rule: HttpRule, page: Url) -> Iterator[tuple[str, Url, Url]]:
         """Yield a description of each change, with the URLs before and after it."""
         directory, _, file = page.path.rpartition("/")

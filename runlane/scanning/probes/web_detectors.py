@@ -80,6 +80,11 @@ _RECORDS_SAMPLE: Final = 200
 """The number of fields from which a list is judged."""
 
 
+def has_headers(rule: HttpRule, response: WebResponse) -> bool:
+    """Return whether a response has the headers that a check asks for, if it asks for any."""
+    return not rule.match_headers or search(rule.match_headers, format_headers(response)) is not None
+
+
 def find_match(rule: HttpRule, response: WebResponse) -> str | None:
     """Return evidence if a response meets all conditions of a check's `http` section."""
     if response.status not in rule.status or (rule.names_only and parse_address(response.url.host)):

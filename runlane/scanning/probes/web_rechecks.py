@@ -8,7 +8,7 @@ from typing import Final
 
 from runlane.scanning.probes.responses import Inconclusive
 from runlane.scanning.probes.web import MAX_SCRIPT_BYTES
-from runlane.scanning.probes.web_detectors import find_listing, find_match, shows_product
+from runlane.scanning.probes.web_detectors import find_listing, find_match, has_headers, shows_product
 from runlane.scanning.probes.web_site import (
     MAX_DIRECTORY_DEPTH,
     MAX_FAILURES,
@@ -63,6 +63,8 @@ async def recheck_findings(site: Site, findings: Iterable[str], *, is_crawled: b
             is_settled = await _recheck(site, check, location) and await _confirm(
                 site, check, location, f"{check_id} {text}"
             )
+            if check.finds_unclaimed_site and not site.results.get((check, location)):
+                await _note_references(site, check, location, f"{check_id} {text}")
         if is_settled:
             site.covered.add(check_id)
         elif url == site.root:
@@ -71,6 +73,17 @@ async def recheck_findings(site: Site, findings: Iterable[str], *, is_crawled: b
             unsettled.add(text)
     site.covered -= uncovered
     return unsettled
+
+
+async def _note_references(site: Site, check: Check, url: Url, finding: str) -> None:
+    """Note whether the URL of an unclaimed site or bucket still leads to its provider."""
+    rule, response = site.rules[check], await site.get(url)
+    if response and not response.inconclusive and not has_headers(rule, response):
+        site.references[finding] = []  # The route has gone.
+        return
+    aliases, addresses = await site.find_provider()
+    if addresses:
+        site.references[finding] = [*aliases, *addresses]
 
 
 async def _note_listing(site: Site, url: Url) -> bool:
@@ -130,7 +143,9 @@ async def _confirm(site: Site, check: Check, url: Url, finding: str) -> bool:
     if find_match(rule, first):
         problem = "still matches for a browser, so the site may be blocking only the scanner"
     elif _shows_fix(site, check, page):
-        site.verified.add(finding)
+        # The folders below a listed one are part of its finding, and would only fill the coverage.
+        if rule.detector != "listing" or not finding.startswith(tuple(site.verified)):
+            site.verified.add(finding)
         return True
     elif not await _is_ordinary(site, check, url, page):
         problem = f"returned {page.description}, which is neither a denial nor a missing page"

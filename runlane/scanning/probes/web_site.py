@@ -10,6 +10,7 @@ from functools import lru_cache, partial
 from itertools import chain
 from typing import Final
 
+from runlane.scanning.probes.dns_targets import follow_name
 from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob
 from runlane.scanning.probes.page_secrets import (
     MAX_CANDIDATES,
@@ -21,6 +22,7 @@ from runlane.scanning.probes.page_secrets import (
 )
 from runlane.scanning.probes.proofs import prove_http
 from runlane.scanning.probes.redirects import follow_redirects
+from runlane.scanning.probes.resolver import DnsLookupError, Resolver
 from runlane.scanning.probes.responses import PAGE_START, Inconclusive, WebResponse
 from runlane.scanning.probes.web import (
     MAX_BODY_BYTES,
@@ -113,6 +115,8 @@ class Site:
     """The checks that were conclusive at the root or at an earlier finding."""
     verified: set[str] = field(default_factory=set)
     """The earlier findings whose fix shows in the response itself, and may have changed the witness."""
+    references: dict[str, list[str]] = field(default_factory=dict)
+    """The names that an earlier finding about a claimable name now refers to, by `CHECK` or `CHECK URL`."""
     secrets: dict[Check, set[bytes | str]] = field(default_factory=lambda: defaultdict(set))
     """The values that each check has reported, and the kinds of those that change with every response."""
     seen_secrets: set[str] = field(default_factory=set)
@@ -257,6 +261,14 @@ class Site:
         problem = problem or await self.client.find_ban(response)
         self.note(problem)
         return problem is None
+
+    async def find_provider(self) -> tuple[list[str], list[str]]:
+        """Return the aliases of the site's name in other domains, and its addresses. Both may be unknown."""
+        address = self.job.target.address
+        with suppress(DnsLookupError):
+            aliases, addresses = await follow_name(Resolver(self.job.options.resolver), self.root.host)
+            return aliases, list(addresses or filter(None, [address]))
+        return [], []
 
     def may_request(self, directory: str) -> bool:
         url = self.locate(directory, "/")
@@ -626,6 +638,9 @@ async def report(site: Site, check: Check, response: WebResponse, summary: str |
             fields["contents"] = digest_contents(site.digest_key, check, response)
         if rule.detector == "listing":
             site.listings[response.url] = None
+        if check.finds_unclaimed_site:
+            aliases, addresses = await site.find_provider()
+            fields["claimable"] = aliases[:1] or addresses
         if rule.detector == "records" and list_private_fields(response):
             fields["verdict"] = None
         await site.record(check, response.url, summary or evidence, prove_http(check, response), **fields)

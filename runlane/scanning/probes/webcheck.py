@@ -202,6 +202,8 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
         "verified": sorted(site.verified),
         "witness": {redact_urls(name): text for name, text in witness.items()},
     }
+    if site.references:
+        coverage["references"] = site.references
     if moved_to := site.witnesses["/"].moved_to:
         coverage["moved_to"] = f"{moved_to.host}:{moved_to.port}"
     if survey.libraries is not None:
@@ -614,18 +616,21 @@ async def _check_paths(site: Site, survey: _Survey, mounts: Sequence[str]) -> se
                     cause = str(error) or "got no usable answer"
                     site.job.omissions.add(f"{check.id} {cause}. Check it by hand.", url)
                     continue
-                await _record(site, check, url, found)
+                fields = survey.page_checks.describe_finding(url) if rule.detector == "scripts" else {}
+                await _record(site, check, url, found, **fields)
+        if earlier and rule.detector == "scripts":
+            site.references[check.id] = survey.page_checks.list_owned_hosts()
         site.covered.add(check.id)
         unsettled.update(text for url, text in earlier.items() if (check, url) not in site.results)
     return unsettled
 
 
-async def _record(site: Site, check: Check, url: Url, found: Found | None) -> None:
+async def _record(site: Site, check: Check, url: Url, found: Found | None, **fields: object) -> None:
     if found:
         evidence, parts = found
         sent = (each for each in parts if isinstance(each, Proof) or each.request)
         proof = combine(each if isinstance(each, Proof) else prove_http(check, each) for each in sent)
-        await site.record(check, url, evidence, proof)
+        await site.record(check, url, evidence, proof, **fields)
     site.results.setdefault((check, url), False)
 
 

@@ -14,7 +14,7 @@ from enum import StrEnum
 from typing import Any, Final
 from urllib.parse import quote
 
-from runlane.core.hosts import MalformedHost, normalize_host, normalize_name
+from runlane.core.hosts import MAX_NAME_LENGTH, MalformedHost, normalize_host, normalize_name
 from runlane.core.json_values import JsonValue, clean_text, sanitize_json
 from runlane.core.severities import RecordSeverity
 from runlane.scanning.tools.finding_identity import MAX_CONTENTS, identify_path
@@ -556,6 +556,8 @@ class FindingRecord:
     """Digests of an exposed file's name and secrets. One that is new ends the finding's dismissal."""
     verdict: str | None = None
     """`possible` if the match is only a hint."""
+    claimable: tuple[str, ...] = ()
+    """The names or addresses through which anyone could take over. The fix is to stop referring to them."""
 
 
 def parse_finding_record(raw: object) -> FindingRecord:
@@ -610,6 +612,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
         verdict="possible" if is_possible else None,
         etag=fields.excerpt("etag", 200),
         contents=fields.texts("contents", 100, MAX_CONTENTS),
+        claimable=fields.texts("claimable", MAX_NAME_LENGTH, 100),
     )
 
 

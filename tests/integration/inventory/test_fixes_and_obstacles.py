@@ -29,6 +29,8 @@ from tests.support.time_travel import pass_days
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 VERIFIED, NO_LONGER_SEEN = "resolved", "closed"
+PORT_GONE = "port gone"
+"""No longer seen after two scans, or verified if somebody reports the fix."""
 BACKEND = "127.9.1.3"
 AS_NOBODY = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
 FILES = {
@@ -125,6 +127,8 @@ ENV_BESIDE_SSH = Weakness("exposed-env", Host([site(), ssh()]))
 GIT = Weakness("exposed-git", web(files={".git/HEAD": "ref: refs/heads/main\n"}))
 LOG = Weakness("exposed-log", web(files={"error.log": LOG_LINE}))
 LISTING = Weakness("directory-listing", web("autoindex on;", {"backup/orders.csv": "1"}))
+INVOICES = {"uploads/invoices/1.csv": "1"}
+TREE = Weakness("directory-listing", web("autoindex on;", INVOICES))
 SEARCH = Weakness("elasticsearch-no-auth", search('{"cluster_name":"a","active_shards":1}'))
 REDIS = Weakness("redis-no-auth", Host([redis()]))
 REDIS_BESIDE_SSH = Weakness("redis-no-auth", Host([redis(), ssh()]))
@@ -145,14 +149,15 @@ FIXES: dict[str, tuple[Weakness, Host, str]] = {
     "repository-deleted": (GIT, web(files={}), VERIFIED),
     "log-moved": (LOG, web(files={}), VERIFIED),
     "listing-disabled": (LISTING, web(files={"backup/orders.csv": "1"}), VERIFIED),
+    "tree-unlisted": (TREE, web(files=INVOICES), VERIFIED),
     "password-for-api": (SEARCH, web("auth_basic a; auth_basic_user_file none;"), VERIFIED),
-    "web-server-removed": (ENV_BESIDE_SSH, Host([ssh()]), VERIFIED),
+    "web-server-removed": (ENV_BESIDE_SSH, Host([ssh()]), PORT_GONE),
     "password-for-redis": (REDIS, Host([redis("--requirepass", "new")]), VERIFIED),
-    "port-dropped": (REDIS_BESIDE_SSH, replace(REDIS_BESIDE_SSH.host, firewall=DROP_REDIS), VERIFIED),
+    "port-dropped": (REDIS_BESIDE_SSH, replace(REDIS_BESIDE_SSH.host, firewall=DROP_REDIS), PORT_GONE),
     "port-rejected": (
         REDIS_BESIDE_SSH,
         replace(REDIS_BESIDE_SSH.host, firewall="-p tcp --dport 6379 -j REJECT"),
-        VERIFIED,
+        PORT_GONE,
     ),
     "password-for-pool": (POOL, pgbouncer("scram-sha-256"), VERIFIED),
     "ciphers-removed": (CIPHERS, Host([ssh()]), VERIFIED),
@@ -191,6 +196,7 @@ OBSTACLES: dict[str, tuple[Weakness, Host]] = {
     "default-site": (ENV, web(files={"index.html": "<title>Welcome to nginx!</title>"})),
     "connections-reset": (ENV, web("reset_timedout_connection on; return 444;")),
     "log-rotated": (LOG, EMPTY_LOG),
+    "only-top-folder-hidden": (TREE, web("autoindex on;", {**INVOICES, "uploads/index.html": "Files"})),
     "api-starting": (SEARCH, search("{}")),
     "power-cut": (ENV, SWITCHED_OFF),
     "redis-full": (REDIS, Host([full_redis])),
@@ -205,10 +211,14 @@ OBSTACLES: dict[str, tuple[Weakness, Host]] = {
     "resolver-sinks-alias": (ALIAS, replace(ALIAS.host, filter="always_null")),
     "resolver-hides-policy": (SPF, replace(SPF.host, filter="always_nodata")),
 }
-LIKE_FIXES: dict[str, tuple[Weakness, Host]] = {
-    "crashed-beside-ssh": (REDIS_BESIDE_SSH, Host([ssh()])),
-    "banned-from-one-port": (REDIS_BESIDE_SSH, replace(REDIS_BESIDE_SSH.host, firewall=DROP_REDIS)),
-    "balancer-picks-clean-node": (ENV, web(files={})),
+LIKE_FIXES: dict[str, tuple[Weakness, Host, str]] = {
+    "crashed-beside-ssh": (REDIS_BESIDE_SSH, Host([ssh()]), NO_LONGER_SEEN),
+    "banned-from-one-port": (
+        REDIS_BESIDE_SSH,
+        replace(REDIS_BESIDE_SSH.host, firewall=DROP_REDIS),
+        NO_LONGER_SEEN,
+    ),
+    "balancer-picks-clean-node": (ENV, web(files={}), VERIFIED),
 }
 """The obstacles that cannot be told from a fix. `docs/concepts/inventory.md` lists them."""
 
@@ -270,31 +280,35 @@ async def test_every_fix_ends_within_15_scans_and_no_obstacle_of_3_days_does(
 
     await estate.change({label: changed for label, (_, changed) in cases.items()})
     assert list_ended(await scan_next_day(estate)) == {}
-    verified = {label: status for label, status in fixes.items() if status == VERIFIED}
+    prompt = {label: VERIFIED for label, status in fixes.items() if status == VERIFIED}
+    prompt |= {label: NO_LONGER_SEEN for label, status in fixes.items() if status == PORT_GONE}
+    mistaken = {label: status for label, (*_, status) in LIKE_FIXES.items() if label in cases}
     for _ in range(2):
         findings = await scan_next_day(estate)
-        assert list_ended(findings) == verified | dict.fromkeys(LIKE_FIXES.keys() & cases, VERIFIED)
+        assert list_ended(findings) == prompt | mistaken
         # A failed lookup is no deletion, so that site is still scanned.
-        assert [label for label, row in findings.items() if not row["status_reason"]] == ["resolver-refuses"]
+        seen = {label for label, row in findings.items() if not row["status_reason"]}
+        assert seen == {"resolver-refuses", "only-top-folder-hidden"} & cases.keys()
 
     await estate.change({label: cases[label][0].host for label in obstacles})
     findings = await scan_next_day(estate)
-    assert list_ended(findings) == verified
+    assert list_ended(findings) == prompt
     assert [label for label in obstacles if findings[label]["status_reason"]] == []
 
     # The hosts that are done would only cost time. One stays, to show that the route works.
-    unsettled = [f"{label}.{ZONE}" for label in ("file-deleted", *fixes.keys() - verified)]
+    unsettled = [f"{label}.{ZONE}" for label in ("file-deleted", *fixes.keys() - prompt)]
     await estate.harness.pool.execute("UPDATE assets SET enabled = value = ANY ($1)", unsettled)
     for _ in range(5, 15):
-        assert list_ended(await scan_next_day(estate)) == verified
-    assert list_ended(await scan_next_day(estate)) == fixes
+        assert list_ended(await scan_next_day(estate)) == prompt
+    assert list_ended(await scan_next_day(estate)) == fixes | prompt
 
 
 async def test_every_fix_ends_at_once_when_its_ticket_is_closed(estate: RealEstate) -> None:
     unfixed = {"log-rotated": LOG.host, "redis-full": REDIS.host, "resolver-hides-alias": ALIAS.host}
+    unfixed["only-top-folder-hidden"] = TREE.host
     await estate.change({label: weakness.host for label, (weakness, *_) in FIXES.items()} | unfixed)
     findings = await scan_next_day(estate)
-    await estate.change({label: changed for label, (_, changed, _) in FIXES.items()})
+    await estate.change({label: CASES[label][1] for label in (*FIXES, "only-top-folder-hidden")})
 
     for row in findings.values():
         async with estate.harness.pool.acquire() as conn, conn.transaction():
@@ -304,4 +318,5 @@ async def test_every_fix_ends_at_once_when_its_ticket_is_closed(estate: RealEsta
         await estate.start(retest)
     await estate.finish_runs()
 
-    assert list_ended(await read_findings(estate)) == {label: status for label, (*_, status) in FIXES.items()}
+    expected = {label: VERIFIED if status == PORT_GONE else status for label, (*_, status) in FIXES.items()}
+    assert list_ended(await read_findings(estate)) == expected

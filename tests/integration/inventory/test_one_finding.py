@@ -135,7 +135,10 @@ async def test_listed_tree_is_one_finding_at_its_top(merge_harness: MergeHarness
     assert events == ["vulnerability.closed", *["vulnerability.detected"] * 3]
     paths = {row["url"].removeprefix(ORIGIN) for row in await merge_harness.rows(UNENDED)}
     assert paths == {"app/", "apps/", "app/a/db.sql"}
-    assert await scan(merge_harness, TREE[0]) == ["vulnerability.reopened"]
+    assert await scan(merge_harness, TREE[0]) == []
+    still_open = {row["url"].removeprefix(ORIGIN): row for row in await merge_harness.rows(UNENDED)}
+    assert still_open.keys() == paths
+    assert (still_open["app/"]["matched_at"], still_open["app/"]["missed"]) == (f"{ORIGIN}app/a/b/", 0)
 
 
 async def test_check_id_in_any_case_is_one_finding_that_its_fix_resolves(merge_harness: MergeHarness) -> None:

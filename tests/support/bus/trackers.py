@@ -28,12 +28,16 @@ class Issue:
     created_at: datetime = field(default_factory=now)
     updated_at: datetime = field(default_factory=now)
     closed_at: datetime | None = None
+    reason: str = "completed"
+    """Why it was closed: `completed`, `not_planned`, `duplicate` or `inactive`."""
+    is_trashed: bool = False
 
     @property
     def is_open(self) -> bool:
         return self.closed_at is None
 
-    def move(self, *, is_open: bool) -> None:
+    def move(self, *, is_open: bool, reason: str = "completed") -> None:
+        self.reason = reason
         self.updated_at = now()
         self.closed_at = None if is_open else self.updated_at
 
@@ -72,9 +76,9 @@ class FakeTracker:
         key = self.issues[0].key[:-1] + str(len(self.issues) + 1)
         self.unrelated.append(Issue(str(uuid4()) if len(key) > 9 else key, ["ENG-0"], fields))
 
-    async def close(self, number: int = 1) -> None:
-        """Close an issue, as a user would."""
-        self.issues[number - 1].move(is_open=False)
+    async def close(self, number: int = 1, reason: str = "completed") -> None:
+        """Close an issue, as a user or a bot would."""
+        self.issues[number - 1].move(is_open=False, reason=reason)
 
     def delete(self, number: int = 1) -> None:
         del self.issues[number - 1]
@@ -133,6 +137,8 @@ class FakeGithub(FakeTracker):
             "number": int(issue.key),
             "html_url": f"https://github.test/acme/app/issues/{issue.key}",
             "state": "open" if issue.is_open else "closed",
+            # The action for stale issues closes them as not planned.
+            "state_reason": None if issue.is_open else issue.reason.replace("inactive", "not_planned"),
             "body": issue.fields["body"],
             **{name: getattr(issue, name) for name in ("created_at", "updated_at", "closed_at")},
         }
@@ -180,18 +186,23 @@ class FakeJira(FakeTracker):
 
     def _move(self, issue: Issue, request: Received) -> Reply:
         if request.method == "GET":
-            transitions = [("11", "Start", False), ("31", "Finish", True)]
+            transitions = [("11", "To Do", False), ("21", "Won't Do", True), ("31", "Done", True)]
             offered = [
-                {"id": key, "name": name, "to": _status(is_done=is_done)}
+                {"id": key, "name": name, "to": _status(name, is_done=is_done)}
                 for key, name, is_done in transitions
             ]
             return reply({"transitions": offered})
-        issue.move(is_open=request.json["transition"]["id"] == "11")
+        chosen = request.json["transition"]["id"]
+        issue.move(is_open=chosen == "11", reason="not_planned" if chosen == "21" else "completed")
         self.changes.append("open" if issue.is_open else "closed")
         return Reply(204)
 
 
 class FakeLinear(FakeTracker):
+    def delete(self, number: int = 1) -> None:
+        """Move an issue to the trash, where searches of the archive still find it."""
+        self.issues[number - 1].is_trashed = True
+
     def route(self, request: Received, target: Any) -> Reply:
         assert target.path == "/graphql"
         if request.headers["authorization"] != "token-of-linear":
@@ -199,7 +210,9 @@ class FakeLinear(FakeTracker):
         query, variables = request.json["query"], request.json["variables"]
         if "workflowStates" in query:
             assert variables["team"] == TEAM
-            return reply({"data": {"workflowStates": {"nodes": [{"id": variables["type"]}]}}})
+            # The newest state comes first, whatever its position.
+            states = [{"id": "newest", "position": 2.0}, {"id": variables["type"], "position": 1.0}]
+            return reply({"data": {"workflowStates": {"nodes": states}}})
         for name, handler in (
             ("issueCreate", self._create),
             ("issueUpdate", self._update),
@@ -236,6 +249,7 @@ class FakeLinear(FakeTracker):
 
     def _update(self, variables: Mapping[str, Any]) -> dict[str, Any]:
         issue = self.issue(variables["id"])
+        assert variables["state"] != "newest"
         issue.move(is_open=variables["state"] != "completed")
         self.changes.append("open" if issue.is_open else "closed")
         return {"issueUpdate": {"success": True}}
@@ -252,7 +266,7 @@ class FakeLinear(FakeTracker):
         }
 
     def _serialize(self, issue: Issue) -> dict[str, Any]:
-        state = "unstarted" if issue.is_open else "completed"
+        state = "unstarted" if issue.is_open else _LINEAR_STATES[issue.reason]
         return {
             "id": issue.key,
             "url": f"https://linear.test/acme/issue/{issue.labels[0]}/changed-at-{issue.updated_at:%f}",
@@ -260,23 +274,41 @@ class FakeLinear(FakeTracker):
             "description": issue.fields["description"],
             "createdAt": issue.created_at,
             "updatedAt": issue.updated_at,
-            "completedAt": issue.closed_at,
+            "completedAt": issue.closed_at if state == "completed" else None,
+            "canceledAt": issue.closed_at if state != "completed" else None,
+            "autoClosedAt": issue.closed_at if issue.reason == "inactive" else None,
+            "trashed": issue.is_trashed or None,
         }
+
+
+_LINEAR_STATES = {
+    "completed": "completed",
+    "not_planned": "canceled",
+    "duplicate": "duplicate",
+    "inactive": "completed",
+}
+_JIRA_RESOLUTIONS = {
+    "completed": "Done",
+    "not_planned": "Won't Do",
+    "duplicate": "Duplicate",
+    "inactive": "Stale",
+}
 
 
 def _fields(issue: Issue, requested: list[str]) -> dict[str, Any]:
     """Return only the requested fields, as Jira does."""
     times = {"updated": issue.updated_at, "statuscategorychangedate": issue.closed_at or issue.created_at}
     available = {
-        "status": _status(is_done=not issue.is_open),
+        "status": _status("To Do" if issue.is_open else "Closed", is_done=not issue.is_open),
+        "resolution": None if issue.is_open else {"id": "1", "name": _JIRA_RESOLUTIONS[issue.reason]},
         "description": issue.fields["description"],
         **{name: time.strftime("%Y-%m-%dT%H:%M:%S.%f%z") for name, time in times.items()},
     }
     return {name: available[name] for name in requested}
 
 
-def _status(*, is_done: bool) -> dict[str, Any]:
-    return {"name": "any", "statusCategory": {"id": 1, "key": "done" if is_done else "new"}}
+def _status(name: str, *, is_done: bool) -> dict[str, Any]:
+    return {"name": name, "statusCategory": {"id": 1, "key": "done" if is_done else "new"}}
 
 
 CONFIGS: Mapping[IntegrationKind, Mapping[str, object]] = {

@@ -107,6 +107,8 @@ class RealEstate:
     threads: ThreadPoolExecutor
     hosts: dict[str, Host] = field(default_factory=dict)
     """By the name without `ZONE`."""
+    other_zones: dict[str, str] = field(default_factory=dict)
+    """The records of the zones of providers and registries, which the next `change` serves."""
     _running: dict[object, ExitStack] = field(default_factory=dict)
 
     def address(self, label: str) -> str:
@@ -192,13 +194,14 @@ class RealEstate:
             for label, host in self.hosts.items()
             for record in host.records
         )
-        return run_nsd(folder, (address, 53), {ZONE: "\n".join(records)})
+        return run_nsd(folder, (address, 53), {ZONE: "\n".join(records), **self.other_zones})
 
     def _resolve(self, folder: Path, address: str) -> AbstractContextManager[object]:
         filters = (
             f"local-zone: {name}.{ZONE} {each.filter}\n" for name, each in self.hosts.items() if each.filter
         )
-        write_files(folder, {"unbound.conf": _UNBOUND + "".join(filters)})
+        stubs = (f"stub-zone:\n name: {zone}\n stub-addr: {NAME_SERVER}\n" for zone in self.other_zones)
+        write_files(folder, {"unbound.conf": _UNBOUND + "".join((*filters, *stubs))})
         argv = [require_program("unbound"), "-d", "-c", str(folder / "unbound.conf")]
         return run_daemon(argv, folder, (address, 53))
 

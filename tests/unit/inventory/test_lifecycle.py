@@ -43,6 +43,10 @@ def miss(number: float, proof: Proof | None = None, *, of: Location | None = Non
     return NotSeen(ID, CauseKind.SCAN, day(number), "Reason.", proof, {of.id} if of else None, day(number))
 
 
+def claim(number: float) -> NotSeen:
+    return replace(miss(number), is_claimed=True)
+
+
 def triage(number: float, status: str, until: float | None = None) -> Triaged:
     last_day = day(until).date() if until else None
     return Triaged(ID, CauseKind.PERSON, day(number), FindingStatus(status), accepted_until=last_day)
@@ -77,7 +81,21 @@ CASES: dict[str, tuple[Sequence[Cause], str]] = {
     "retest": ([replace(miss(1, Proof.PORT), is_retest=True)], "resolved"),
     "retest without proof": ([replace(miss(1), is_retest=True)], "open"),
     "port closed for hours": ([miss(1 + hour / 24, Proof.PORT) for hour in range(23)], "open"),
-    "port closed for a day": ([miss(1 + hour / 24, Proof.PORT) for hour in range(25)], "resolved"),
+    "port closed for a day": ([miss(1 + hour / 24, Proof.PORT) for hour in range(25)], "closed"),
+    "port closed in a rescan of the host": ([replace(miss(1, Proof.PORT), is_rescan=True)], "closed"),
+    "pass in a rescan of the host": ([replace(miss(1, Proof.CHECK), is_rescan=True)], "resolved"),
+    "accepted and port closed": (
+        [triage(0.5, "accepted"), miss(1, Proof.PORT), miss(2, Proof.PORT)],
+        "accepted",
+    ),
+    "claimed": ([claim(number) for number in range(1, 40)], "open"),
+    "claimed and then silent": ([claim(0.5), *DAILY, miss(16, Proof.PORT), miss(17, Proof.PORT)], "open"),
+    "claimed and confirmed": ([claim(0.5), triage(0.6, "confirmed"), *DAILY], "confirmed"),
+    "claimed and reference removed": ([claim(0.5), miss(1, Proof.CHECK), miss(2, Proof.CHECK)], "resolved"),
+    "claimed by its owner": ([claim(1), report(2), claim(3)], "closed"),
+    "claimed after a report": ([report(1), claim(2)], "closed"),
+    "claimed in a retest": ([replace(claim(1), is_rescan=True, is_retest=True)], "open"),
+    "claimed and released": ([claim(0.2), see(0.5), *DAILY], "closed"),
     "fourteen daily scans": (DAILY[:14], "open"),
     "fifteen daily scans": (DAILY, "closed"),
     "the last scan starts early": ([*DAILY[:14], miss(14.95)], "closed"),
@@ -164,11 +182,22 @@ def test_only_a_return_restarts_the_clock(cause: Cause, is_restarted: bool) -> N
     )
 
 
+def test_claim_is_announced_once_whatever_people_answer() -> None:
+    finding, announcements = FINDING, []
+    for cause in (claim(1), claim(2), triage(3, "confirmed"), claim(4), miss(5), claim(6)):
+        decision = decide(finding, cause)
+        finding = decision.finding
+        announcements.append(decision.explanation)
+
+    assert announcements == ["Reason.", *[None] * 5]
+
+
 TIMES = st.floats(0.1, 40)
 CAUSES = st.one_of(
     st.builds(see, TIMES),
     st.builds(miss, TIMES, st.sampled_from([None, *Proof]), of=st.sampled_from([None, FIRST, SECOND])),
     st.builds(report, TIMES),
+    st.builds(claim, TIMES),
     st.builds(triage, TIMES, st.sampled_from(OPEN_STATUSES + DISMISSED_STATUSES)),
     st.builds(triage, TIMES, st.just("accepted"), TIMES),
     st.builds(DayPassed, st.just(ID), st.just(CauseKind.TIME), st.builds(day, TIMES)),
@@ -185,7 +214,10 @@ def test_any_order_keeps_the_state_consistent_and_has_an_exit(causes: list[Cause
         assert finding.open_locations or finding.status not in OPEN_STATUSES
         assert (finding.changed_at or START) >= (before.changed_at or START)
         assert decide(finding, cause).finding.status == finding.status
-    assert apply([miss(number) for number in range(41, 56)], finding).status not in OPEN_STATUSES
+    unseen = apply([miss(number) for number in range(41, 56)], finding)
+    assert (unseen.status in OPEN_STATUSES) == (
+        finding.is_claimed and unseen.is_claimed and finding.status in OPEN_STATUSES
+    )
     assert apply([report(41), miss(42)], finding).status in ENDED_STATUSES
     assert apply([Duplicate(ID, CauseKind.MOVE, day(41), "Same.")], finding).status in ENDED_STATUSES
     assert apply([see(41)], finding).status not in ENDED_STATUSES

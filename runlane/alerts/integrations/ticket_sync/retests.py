@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The retest that follows the closing of a ticket, and the message that reports its result there.
 
-Closing a ticket reports a fix. A closure is identified by its time on the tracker's clock. Each is handled
-once, in the transaction that starts its retest, however often the tracker reports it.
+Closing a ticket reports a fix, unless the tracker gives a reason that is not one. A closure is identified by
+its time on the tracker's clock. Each is handled once, in the transaction that starts its retest or tells the
+finding's assignee, however often the tracker reports it.
 """
 
 from dataclasses import asdict, dataclass
@@ -12,6 +13,7 @@ from uuid import UUID
 
 from sqlalchemy import select, update
 
+from runlane.alerts.integrations.model import UnfixedReason
 from runlane.alerts.integrations.secrets import IntegrationRef
 from runlane.alerts.integrations.service import IntegrationRow, get_integration
 from runlane.alerts.integrations.tickets import WITH_FINDINGS, queue_message
@@ -25,6 +27,7 @@ from runlane.db.tables import integrations, tickets
 from runlane.inventory.findings.conditions import IS_OPEN
 from runlane.inventory.findings.lifecycle import CauseKind, FindingStatus, FixReported
 from runlane.inventory.findings.transitions import apply_causes
+from runlane.inventory.findings.triage import update_findings
 from runlane.inventory.lists.queries import get_finding
 from runlane.registry.scans import rescans
 from runlane.registry.scans.rescans import RetestResult
@@ -39,6 +42,12 @@ _WORDING: Final = {
     RetestResult.NOT_SEEN: ("Retest no longer sees it", _UNVERIFIED),
     RetestResult.NOT_CHECKED: ("Retest could not check it", _UNVERIFIED),
 }
+_UNFIXED: Final = {
+    UnfixedReason.NOT_PLANNED: "The ticket was closed as not planned, which is not a fix.",
+    UnfixedReason.DUPLICATE: "The ticket was closed as a duplicate, which is not a fix.",
+    UnfixedReason.INACTIVE: "The ticket was closed for inactivity, which is not a fix.",
+}
+_STAYS_OPEN: Final = "The finding stays open in Runlane. Fix it, link another ticket, or accept the risk."
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +57,7 @@ class _DueTicket:
     closed_at: datetime | None
     handled_closure: datetime | None
     ended_at: datetime | None
+    unfixed_reason: str | None
     is_new_closure: bool
     step: str
 
@@ -56,12 +66,13 @@ _IS_NEW_CLOSURE: Final = "t.state = 'closed' AND t.closed_at > coalesce(t.handle
 
 # Most exposures end and return without an event, because only the worst of a service alerts.
 _DUE: Final = f"""
-SELECT t.subject, v.id AS finding_id, t.closed_at, t.handled_closure, v.ended_at, step,
+SELECT t.subject, v.id AS finding_id, t.closed_at, t.handled_closure, v.ended_at, t.unfixed_reason, step,
   {_IS_NEW_CLOSURE} AS is_new_closure
 FROM {WITH_FINDINGS}, LATERAL (SELECT CASE
   WHEN t.retest = 'running' THEN 'report'
   WHEN v.upgrade IS NOT NULL AND v.ended_at > coalesce(t.handled_end, '-infinity') THEN 'close'
   WHEN NOT v.{IS_OPEN} THEN CASE WHEN {_IS_NEW_CLOSURE} THEN 'skip' END
+  WHEN {_IS_NEW_CLOSURE} AND t.unfixed_reason IS NOT NULL THEN 'keep'
   WHEN {_IS_NEW_CLOSURE} OR t.state = 'closed' AND t.handled_end IS NOT NULL THEN 'start'
   WHEN t.state = 'closed' AND t.retest = 'inconclusive' AND v.tool_id IS NOT NULL
     AND v.last_seen > t.retested_at THEN 'seen_again' END) AS next (step)
@@ -117,6 +128,13 @@ async def _take_step(conn: Connection, integration: IntegrationRow, ticket: _Due
         return {"retest": None if is_conclusive else "inconclusive", "retested_at": query.clock_timestamp()}
 
     if ticket.step == "skip":
+        return {"handled_closure": ticket.closed_at, "retest": None}
+    if ticket.step == "keep":  # The ticket stays closed, because a bot would only close it again.
+        reason = _UNFIXED[UnfixedReason(str(ticket.unfixed_reason))]
+        details = {"outcome": "Not fixed", "reason": reason, "next_step": _STAYS_OPEN}
+        await queue_message(conn, ref, TICKET_RETESTED, finding, details)
+        author = AuditContext(name=integration.name)
+        await update_findings(conn, ref.workspace_id, [finding.id], {}, author, f"{reason} {_STAYS_OPEN}")
         return {"handled_closure": ticket.closed_at, "retest": None}
     if ticket.step == "close":
         leaves = EVENT_CATALOG.vulnerability

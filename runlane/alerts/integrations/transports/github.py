@@ -15,7 +15,7 @@ from typing import Annotated, Final, Literal
 from httpx2 import AsyncClient
 from pydantic import AwareDatetime, BaseModel, Field, JsonValue, RootModel, StringConstraints
 
-from runlane.alerts.integrations.model import Ticket
+from runlane.alerts.integrations.model import Ticket, UnfixedReason
 from runlane.alerts.integrations.transports.config import BaseUrl, Credential, TransportConfig
 from runlane.alerts.integrations.transports.http_requests import MAX_RETRY_AFTER_S, OutboundResponse
 from runlane.alerts.integrations.transports.tickets import (
@@ -39,6 +39,8 @@ _Repository = Annotated[
 ]
 _FORBIDDEN: Final = 403
 _TOO_MANY_REQUESTS: Final = 429
+_SECONDARY_LIMIT_WAIT_S: Final = 60.0
+_UNFIXED_REASONS: Final = {"not_planned": UnfixedReason.NOT_PLANNED, "duplicate": UnfixedReason.DUPLICATE}
 
 
 class GithubConfig(TransportConfig):
@@ -69,13 +71,17 @@ class _Issue(BaseModel):
     created_at: AwareDatetime
     updated_at: AwareDatetime
     closed_at: AwareDatetime | None = None
+    state_reason: str | None = None
+    """Gitea has none."""
     body: str | None = None
     pull_request: JsonValue = None
     """Pull requests share the numbers and the list of issues."""
 
     def to_ticket(self) -> Ticket:
         closed_at = (self.closed_at or self.created_at) if self.state == "closed" else None
-        return Ticket(str(self.number), clean_url(self.html_url), self.updated_at, closed_at, self.body or "")
+        reason = _UNFIXED_REASONS.get(self.state_reason or "") if closed_at else None
+        url = clean_url(self.html_url)
+        return Ticket(str(self.number), url, self.updated_at, closed_at, self.body or "", reason)
 
 
 class _Comment(BaseModel):
@@ -164,14 +170,19 @@ def _to_result(response: OutboundResponse, at: datetime) -> SendResult:
     """Convert a GitHub response to a delivery result.
 
     GitHub can report a rate limit with status 403. Such a response is treated as a 429, so that the delivery
-    is retried after the limit resets.
+    is retried after the limit resets. A secondary limit may show only in the message, and lasts a minute.
     """
     is_exhausted = response.headers.get("x-ratelimit-remaining") == "0"
-    if response.status != _FORBIDDEN or not (is_exhausted or "retry-after" in response.headers):
+    is_limited = is_exhausted or "retry-after" in response.headers or b"secondary rate limit" in response.body
+    if response.status not in (_FORBIDDEN, _TOO_MANY_REQUESTS) or not is_limited:
         return response.to_result(at)
     result = response.to_result(at, status=_TOO_MANY_REQUESTS)
+    if result.retry_after_s is not None:
+        return result
+    if not is_exhausted:
+        return SendResult(result.status, _SECONDARY_LIMIT_WAIT_S, result.excerpt)
     reset = response.headers.get("x-ratelimit-reset", "")
-    if result.retry_after_s is not None or not (reset.isascii() and reset.isdigit()):
+    if not (reset.isascii() and reset.isdigit()):
         return result
     wait_s = min(max(float(reset) - at.timestamp(), 0.0), MAX_RETRY_AFTER_S)
     return SendResult(result.status, wait_s, result.excerpt)

@@ -7,6 +7,7 @@ Source: Jira Cloud platform REST API v3; Atlassian Document Format.
 """
 
 import base64
+import re
 from collections.abc import AsyncGenerator
 from datetime import datetime
 from typing import Annotated, Final
@@ -14,7 +15,7 @@ from typing import Annotated, Final
 from httpx2 import AsyncClient
 from pydantic import AliasPath, AwareDatetime, BaseModel, Field, JsonValue, StringConstraints
 
-from runlane.alerts.integrations.model import Ticket
+from runlane.alerts.integrations.model import Ticket, UnfixedReason
 from runlane.alerts.integrations.transports.config import BaseUrl, Credential, TransportConfig
 from runlane.alerts.integrations.transports.formatting import COMMAND_LABEL, LINK_TEXT
 from runlane.alerts.integrations.transports.tickets import PAGE_SIZE, TicketContent, TrackerClient, clean_url
@@ -26,7 +27,16 @@ DONE_CATEGORY: Final = "done"
 
 _Label = Annotated[str, StringConstraints(pattern=r"^[!-~]{1,255}$")]
 _Key = Annotated[str, StringConstraints(pattern=r"^[A-Z][A-Z0-9_]{1,20}-[0-9]{1,18}$")]
-_FIELDS: Final = ("status", "description", "updated", "statuscategorychangedate")
+_FIELDS: Final = ("status", "resolution", "description", "updated", "statuscategorychangedate")
+_UNFIXED_NAMES: Final = {
+    UnfixedReason.NOT_PLANNED: re.compile(
+        r"won.?t (do|fix)|will not (do|fix)|not planned|declined|rejected|cancell?ed|abandoned|incomplete"
+        r"|cannot reproduce|not a bug|known error"
+    ),
+    UnfixedReason.DUPLICATE: re.compile(r"duplicated?"),
+    UnfixedReason.INACTIVE: re.compile(r"stale|inactive|timed out"),
+}
+"""Jira has no types of resolutions, so these are the usual names of those that are not a fix."""
 
 
 class JiraConfig(TransportConfig):
@@ -45,6 +55,8 @@ class JiraSecrets(TransportConfig):
 
 class _Fields(BaseModel):
     category: str = Field(validation_alias=AliasPath("status", "statusCategory", "key"))
+    status: str = Field("", validation_alias=AliasPath("status", "name"))
+    resolution: str = Field("", validation_alias=AliasPath("resolution", "name"))
     updated: AwareDatetime
     statuscategorychangedate: AwareDatetime
     description: JsonValue = None
@@ -66,6 +78,7 @@ class _CreatedIssue(BaseModel):
 
 class _Transition(BaseModel):
     id: str
+    status: str = Field("", validation_alias=AliasPath("to", "name"))
     category: str = Field(validation_alias=AliasPath("to", "statusCategory", "key"))
 
 
@@ -133,7 +146,8 @@ class JiraTracker:
     async def move(self, ticket: Ticket, *, is_done: bool) -> None:
         url = f"{self._api}/issue/{ticket.key}/transitions"
         offered = await self._client.fetch("GET", url, None, _Transitions)
-        for transition in offered.transitions:
+        # A finding that has ended must not get the status "Won't Do" if there is a better one.
+        for transition in sorted(offered.transitions, key=lambda each: bool(_read_reason(each.status))):
             if (transition.category == DONE_CATEGORY) == is_done:
                 await self._client.request("POST", url, {"transition": {"id": transition.id}})
                 return
@@ -146,7 +160,13 @@ class JiraTracker:
     def _ticket(self, issue: _Issue) -> Ticket:
         fields, url = issue.fields, clean_url(f"{self._config.url}/browse/{issue.key}")
         closed_at = fields.statuscategorychangedate if fields.category == DONE_CATEGORY else None
-        return Ticket(issue.key, url, fields.updated, closed_at, str(fields.description))
+        # A team-managed project gives every closed issue the resolution "Done", so the status counts too.
+        reason = (_read_reason(fields.resolution) or _read_reason(fields.status)) if closed_at else None
+        return Ticket(issue.key, url, fields.updated, closed_at, str(fields.description), reason)
+
+
+def _read_reason(name: str) -> UnfixedReason | None:
+    return next((reason for reason, names in _UNFIXED_NAMES.items() if names.fullmatch(name.lower())), None)
 
 
 def _build_document(finding: TicketContent) -> dict[str, object]:

@@ -8,7 +8,8 @@ Source: Linear GraphQL API.
 
 import re
 from collections.abc import AsyncGenerator, Mapping
-from datetime import datetime
+from dataclasses import replace
+from datetime import datetime, timedelta
 from hashlib import sha256
 from typing import Final
 from uuid import UUID
@@ -16,7 +17,7 @@ from uuid import UUID
 from httpx2 import AsyncClient
 from pydantic import AliasPath, AwareDatetime, BaseModel, Field, JsonValue, ValidationError
 
-from runlane.alerts.integrations.model import Ticket
+from runlane.alerts.integrations.model import Ticket, UnfixedReason
 from runlane.alerts.integrations.transports.config import BaseUrl, Credential, TransportConfig
 from runlane.alerts.integrations.transports.http_requests import OutboundResponse
 from runlane.alerts.integrations.transports.tickets import (
@@ -31,7 +32,12 @@ from runlane.alerts.integrations.transports.transport import SendResult
 from runlane.clients.egress_policy import DeliveryRejected
 
 API_URL: Final = "https://api.linear.app/graphql"
-CLOSED_STATES: Final = ("completed", "canceled")
+CLOSED_STATES: Final = {
+    "completed": None,
+    "canceled": UnfixedReason.NOT_PLANNED,
+    "duplicate": UnfixedReason.DUPLICATE,
+}
+"""The types of the workflow states that close an issue."""
 
 _STATUS: Final = {
     "RATELIMITED": 429,
@@ -42,8 +48,11 @@ _STATUS: Final = {
 """The HTTP equivalents of Linear's error codes, most of which arrive with status 200 or 400."""
 
 _OTHER_ERROR: Final = 400
+_SAME_CLOSURE: Final = timedelta(minutes=1)
 
-_FIELDS: Final = "id url description state { type } createdAt updatedAt completedAt canceledAt"
+_FIELDS: Final = (
+    "id url description state { type } trashed createdAt updatedAt completedAt canceledAt autoClosedAt"
+)
 _SEARCH: Final = f"""
 query($filter: IssueFilter!, $after: String) {{
   issues(filter: $filter, first: {PAGE_SIZE}, after: $after, includeArchived: true) {{
@@ -58,7 +67,7 @@ _COMMENTS: Final = "query($id: ID!) { comments(filter: {id: {eq: $id}}) { nodes 
 _COMMENT: Final = "mutation($input: CommentCreateInput!) { commentCreate(input: $input) { success } }"
 _STATES: Final = """
 query($team: ID!, $type: String!) {
-  workflowStates(filter: {team: {id: {eq: $team}}, type: {eq: $type}}) { nodes { id } }
+  workflowStates(filter: {team: {id: {eq: $team}}, type: {eq: $type}}) { nodes { id position } }
 }
 """
 _MOVE: Final = """
@@ -80,10 +89,13 @@ class _Issue(BaseModel):
     url: str
     description: str | None = None
     state: str = Field(validation_alias=AliasPath("state", "type"))
+    trashed: bool | None = None
+    """Whether it was deleted. Linear then archives it, so that searches which include the archive find it."""
     created_at: AwareDatetime = Field(alias="createdAt")
     updated_at: AwareDatetime = Field(alias="updatedAt")
     completed_at: AwareDatetime | None = Field(None, alias="completedAt")
     canceled_at: AwareDatetime | None = Field(None, alias="canceledAt")
+    auto_closed_at: AwareDatetime | None = Field(None, alias="autoClosedAt")
 
 
 class _Id(BaseModel):
@@ -104,8 +116,12 @@ class _Comments(BaseModel):
     nodes: list[_Id] = Field(validation_alias=AliasPath("data", "comments", "nodes"))
 
 
+class _State(_Id):
+    position: float
+
+
 class _States(BaseModel):
-    nodes: list[_Id] = Field(validation_alias=AliasPath("data", "workflowStates", "nodes"))
+    nodes: list[_State] = Field(validation_alias=AliasPath("data", "workflowStates", "nodes"))
 
 
 class _Reply(BaseModel):
@@ -138,7 +154,7 @@ class LinearTracker:
             page = await self._search({"number": {"eq": int(named[2])}, "team": {"key": {"eq": named[1]}}})
         else:
             page = await self._search({"id": {"eq": key}})
-        return _ticket(page.nodes[0]) if page.nodes else None
+        return next((_ticket(issue) for issue in page.nodes if not issue.trashed), None)
 
     async def find(self, finding: TicketContent, attempted_at: datetime | None) -> Ticket | None:
         return await self.get(self._id(finding.marker))
@@ -147,7 +163,7 @@ class LinearTracker:
         cursor = None
         while True:
             page = await self._search({"updatedAt": {"gte": since.isoformat()}}, cursor)
-            yield [_ticket(issue) for issue in page.nodes]
+            yield [_ticket(issue) for issue in page.nodes if not issue.trashed]
             if not page.has_next:
                 return
             cursor = page.cursor
@@ -183,7 +199,8 @@ class LinearTracker:
                 f"The Linear team has no workflow state of type '{state_type}'. Add such a state in the "
                 "team's settings in Linear."
             )
-        await self._execute(_MOVE, {"id": ticket.key, "state": states[0].id}, _Reply)
+        first = min(states, key=lambda state: state.position)
+        await self._execute(_MOVE, {"id": ticket.key, "state": first.id}, _Reply)
 
     async def _execute[ModelT: BaseModel](
         self, query: str, variables: Mapping[str, object], model: type[ModelT]
@@ -207,9 +224,14 @@ class LinearTracker:
 
 def _ticket(issue: _Issue) -> Ticket:
     url = re.sub(r"(/issue/[A-Z0-9_]+-[0-9]+)/.*", r"\1", issue.url)  # The rest changes with the title.
-    ended_at = issue.completed_at or issue.canceled_at or issue.created_at
-    closed_at = ended_at if issue.state in CLOSED_STATES else None
-    return Ticket(str(issue.id), clean_url(url), issue.updated_at, closed_at, issue.description or "")
+    ticket = Ticket(str(issue.id), clean_url(url), issue.updated_at, None, issue.description or "")
+    if issue.state not in CLOSED_STATES:
+        return ticket
+    closed_at = issue.completed_at or issue.canceled_at or issue.created_at
+    # A person may have reopened and completed the issue since Linear closed it.
+    is_automatic = issue.auto_closed_at is not None and closed_at <= issue.auto_closed_at + _SAME_CLOSURE
+    reason = UnfixedReason.INACTIVE if is_automatic else CLOSED_STATES[issue.state]
+    return replace(ticket, closed_at=closed_at, unfixed_reason=reason)
 
 
 def _errors(response: OutboundResponse) -> list[_Error]:

@@ -19,6 +19,7 @@ from httpx2 import AsyncClient
 from pydantic import BaseModel, ValidationError
 
 from runlane.alerts.integrations.model import (
+    CLAIMED,
     CLEARED,
     TEST_EVENT,
     TRIAGED,
@@ -72,7 +73,7 @@ _OK: Final = 200
 _MISSING: Final = (301, 404, 410)
 """The statuses of a ticket that was moved or deleted."""
 _CREATING: Final = (DETECTED, REOPENED, TICKET_REQUESTED)
-_COMMENTED: Final = (REOPENED, CLOSED, CLEARED, TRIAGED, TICKET_RETESTED)
+_COMMENTED: Final = (REOPENED, CLAIMED, CLOSED, CLEARED, TRIAGED, TICKET_RETESTED)
 _NON_MARKER_CHARACTER: Final = re.compile(r"[^A-Za-z0-9-]")
 
 

@@ -137,6 +137,9 @@ class VulnerabilityEvents(Branch):
     reopened: Final = transient(
         "vulnerability.reopened", inventory.VulnerabilityChanged, Severity.MEDIUM, _TRANSITIONS, outbound=True
     )
+    claimed: Final = transient(
+        "vulnerability.claimed", inventory.VulnerabilityChanged, Severity.HIGH, _TRANSITIONS, outbound=True
+    )
     resolved: Final = transient(
         "vulnerability.resolved", inventory.VulnerabilityChanged, Severity.INFO, _TRANSITIONS, outbound=True
     )

@@ -106,7 +106,10 @@ class VulnerabilityPayload(Payload):
 
 
 class VulnerabilityChanged(VulnerabilityPayload):
-    """A finding was resolved (its fix was verified), closed without such proof, or reopened.
+    """A finding was resolved (its fix was verified), closed without such proof, reopened, or claimed.
+
+    `vulnerability.claimed` means that a name which anyone could claim now has an owner. The finding stays
+    open, because that owner may be a stranger.
 
     `cause` says what led to the change: a `scan`, a `person`, a `ticket` that was closed in an issue tracker,
     a comparison of the service's version with an `advisory`, a `move` (another finding now covers the same

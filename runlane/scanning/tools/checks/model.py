@@ -169,6 +169,11 @@ class Check(_Section):
         return "CWE-306" in self.cwe
 
     @property
+    def finds_unclaimed_site(self) -> bool:
+        """Whether the weakness is a name that leads to a provider at which anyone can create its site."""
+        return self.http is not None and self.http.names_only and "CWE-672" in self.cwe
+
+    @property
     def finds_secrets(self) -> bool:
         """Whether the check searches every page for credentials, so that each value is a finding."""
         rule = self.http

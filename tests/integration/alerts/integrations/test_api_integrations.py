@@ -391,7 +391,8 @@ async def test_preset_sets_the_filter_that_suits_the_kind(caller: Caller) -> Non
     tracker = await create_webhook(caller, **github, types=[], preset="new-findings", min_severity="low")
     refused = await caller.http.post(PATH, json={**github, "preset": "failures"})
 
-    assert (hook["types"], hook["min_severity"]) == (new, "high")
+    assert (hook["types"], hook["min_severity"]) == ([*new, "vulnerability.claimed"], "high")
     closing = ["vulnerability.resolved", "vulnerability.closed", "vulnerability.status.updated"]
-    assert (tracker["types"], tracker["min_severity"]) == ([*new, *closing, "vulnerability.cleared"], "low")
+    closing += ["vulnerability.cleared", "vulnerability.claimed"]
+    assert (tracker["types"], tracker["min_severity"]) == ([*new, *closing], "low")
     assert "cannot use the preset 'failures'. Use urgent-findings" in refused.json()["detail"]

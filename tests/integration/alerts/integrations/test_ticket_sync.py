@@ -23,7 +23,7 @@ from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.api_resources import insert_findings
 from tests.support.bus.delivery_harness import DeliveryHarness, open_delivery_harness
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, receiver
-from tests.support.bus.trackers import CONFIGS, KINDS, TRACKERS, FakeTracker
+from tests.support.bus.trackers import CONFIGS, KINDS, TRACKERS, FakeTracker, now
 from tests.support.registry.sweep_harness import open_sweep_harness
 from tests.support.scanner.leaky_site import open_site
 from tests.support.scanner.worker_harness import WorkerHarness
@@ -36,6 +36,8 @@ GITEA = IntegrationKind.GITEA
 every_tracker = pytest.mark.parametrize("team", [GITEA, *KINDS], indirect=True)
 gitea_only = pytest.mark.parametrize("team", [GITEA], indirect=True)
 RETESTS = "SELECT count(*) FROM job_histories WHERE rescan_of IS NOT NULL"
+ADD_MEMBER = "INSERT INTO members (workspace_id, subject) VALUES ($1, 'ana@example.com') RETURNING id"
+TOLD_MEMBERS = "SELECT array_agg(data ->> 'member_id') FROM outbox WHERE type = 'vulnerability.updated'"
 
 
 @pytest.fixture
@@ -431,3 +433,32 @@ async def test_invalid_request_names_a_remedy(team: Team) -> None:
     assert_problem(await http.post(path, json={}), 422, "ticket.tracker")
     await http.post(f"/v1/findings/{team.finding_id}/triage", json={"status": "accepted", "reason": "Known"})
     assert_problem(await http.post(path, json={"integration": "github"}), 409, "ticket.not_needed")
+
+
+@pytest.mark.parametrize("reason", ["not_planned", "duplicate", "inactive"])
+@pytest.mark.parametrize("team", KINDS, indirect=True)
+async def test_closure_that_is_no_fix_keeps_the_finding_open_and_tells_its_assignee_once(
+    team: Team, reason: str
+) -> None:
+    pool, tracker = team.harness.pool, team.tracker
+    assert isinstance(tracker, FakeTracker)
+    member_id = await pool.fetchval(ADD_MEMBER, team.caller.workspace_id)
+    await pool.execute("UPDATE vulnerabilities SET assignee_id = $1", member_id)
+    await team.request()
+
+    await tracker.close(reason=reason)
+    for _ in range(3):
+        await team.sync()
+        await team.deliver()
+
+    finding = await pool.fetchrow("SELECT * FROM vulnerabilities WHERE id = $1", UUID(team.finding_id))
+    assert (finding["status"], finding["fix_reported_at"], await team.retests()) == ("open", None, 0)
+    is_open, [comment] = tracker.read()
+    assert not is_open
+    assert "which is not a fix" in comment
+    assert await pool.fetchval(TOLD_MEMBERS) == [str(member_id)]
+
+    # Jira keeps the time of the closure when only the resolution changes.
+    tracker.issues[0].reason, tracker.issues[0].updated_at = "completed", now()
+    await team.sync()
+    assert await team.retests() == 1
