@@ -4084,6 +4084,7 @@ CREATE TABLE tickets (
     retest text,
     retested_at timestamp with time zone,
     unfixed_reason text,
+    link text,
     CONSTRAINT tickets_check CHECK (((state = 'requested'::text) = (key IS NULL))),
     CONSTRAINT tickets_retest_check CHECK ((retest = ANY (ARRAY['running'::text, 'inconclusive'::text]))),
     CONSTRAINT tickets_state_check CHECK ((state = ANY (ARRAY['requested'::text, 'open'::text, 'closed'::text, 'missing'::text])))
@@ -4369,10 +4370,10 @@ ALTER TABLE ONLY vulnerabilities
 CREATE INDEX vulnerabilities_accepted ON vulnerabilities USING btree (accepted_until) WHERE (accepted_until IS NOT NULL);
 CREATE INDEX vulnerabilities_asset ON vulnerabilities USING btree (workspace_id, asset_id);
 CREATE INDEX vulnerabilities_assigned ON vulnerabilities USING btree (assignee_id, risk, id) WHERE (assignee_id IS NOT NULL);
-CREATE INDEX vulnerabilities_by_group ON vulnerabilities USING btree (group_key, workspace_id, risk, COALESCE(project_due_on, due_on), id, assignee_id) INCLUDE (severity_rank, is_exploited, due_on, project_due_on, asset_id, status);
+CREATE INDEX vulnerabilities_by_group ON vulnerabilities USING btree (group_key, workspace_id, risk, LEAST(project_due_on, due_on), id, assignee_id) INCLUDE (severity_rank, is_exploited, due_on, project_due_on, asset_id, status);
 CREATE INDEX vulnerabilities_by_risk ON vulnerabilities USING btree (workspace_id, risk, id, severity_rank);
 CREATE INDEX vulnerabilities_by_severity ON vulnerabilities USING btree (workspace_id, severity_rank, risk, id);
-CREATE INDEX vulnerabilities_due ON vulnerabilities USING btree (workspace_id, risk, id) WHERE (COALESCE(project_due_on, due_on) IS NOT NULL);
+CREATE INDEX vulnerabilities_due ON vulnerabilities USING btree (workspace_id, risk, id) WHERE (LEAST(project_due_on, due_on) IS NOT NULL);
 CREATE INDEX vulnerabilities_exploited ON vulnerabilities USING btree (workspace_id, risk, id) WHERE is_exploited;
 CREATE INDEX vulnerabilities_first_seen ON vulnerabilities USING btree (first_seen);
 CREATE INDEX vulnerabilities_for_totals ON vulnerabilities USING btree (workspace_id, id) INCLUDE (first_seen, risk, due_on, project_due_on, status, effective_severity, verdict, asset_id);

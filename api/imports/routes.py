@@ -55,10 +55,10 @@ async def start_import(
         principal.require(Permission.TARGETS_WRITE)
     # Parsing takes seconds for a large file, so it precedes the transaction.
     async with (
-        open_scan_index(request.state.body_path, query.format) as file,
+        open_scan_index(request.state.body_path, query.format, query.date_order) as file,
         open_access(request, principal, Permission.INVENTORY_WRITE) as access,
     ):
-        options = query.model_dump(exclude={"format"})
+        options = query.model_dump(exclude={"format", "date_order"})
         scan = imports.ScanImport(
             workspace_id,
             file,

@@ -7,6 +7,7 @@ from pydantic import AwareDatetime, BaseModel, Field, StringConstraints
 
 from api.schemas import NetworkRef, Printable, RequestModel, ResponseModel
 from runlane.core.severities import RecordSeverity
+from runlane.core.table_dates import DateOrder
 from runlane.scanning.tools.manual_findings import MAX_NAME_LENGTH
 from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH
 from runlane.scanning.tools.scan_files import ScanFormat
@@ -24,6 +25,10 @@ class ImportQuery(BaseModel):
     network: Printable | None = Field(None, max_length=100, description="An internal network's name or ID.")
     observed_at: AwareDatetime | None = Field(
         None, description="The time of records that have no timestamp. Defaults to now."
+    )
+    date_order: DateOrder | None = Field(
+        None,
+        description="How to read a CSV file's dates such as 02/03/2030. By default, its other rows decide.",
     )
     create_targets: bool = Field(
         default=True,
@@ -70,3 +75,9 @@ class ImportStarted(ResponseModel):
     run_id: UUID
     format: ScanFormat | None = Field(description="Null for an empty file.")
     targets_created: int
+    unreadable: int = Field(
+        description="The rejected records that may have held a result, unlike a closed port."
+    )
+    warnings: dict[str, int] = Field(
+        description="The number of optional values that could not be read, by reason. Their records are kept."
+    )

@@ -10,7 +10,7 @@ ALTER TABLE finding_locations
   ADD COLUMN claimable text[] NOT NULL DEFAULT '{}',
   ADD COLUMN claimed_at timestamptz,
   ADD COLUMN places text[] NOT NULL DEFAULT '{}';
-ALTER TABLE tickets ADD COLUMN unfixed_reason text;
+ALTER TABLE tickets ADD COLUMN unfixed_reason text, ADD COLUMN link text;
 """
 
 # Earlier versions named the claimable names only in the evidence, before its transcript.

@@ -51,6 +51,7 @@ from runlane.reports.formats import ReportFormat
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.telemetry.logs import configure
 
+_WORKER_WAIT_S: Final = 60
 _TARGETS_PER_LOOKUP: Final = 100
 
 
@@ -148,8 +149,8 @@ def exit_code(run: Json, totals: Json, fail_on: Sequence[str], *, allow_incomple
     - `RUN_CANCELLED`: The run was cancelled.
     - `CHECK_FAILED`: A finding matches `fail_on`.
     - `RUN_FAILED`: The run's summary has a warning, for example because the run failed or reached no host.
-    - `RUN_FAILED`: A failed job, a tool that cannot keep to the rate limit, an unreadable result or a
-      finding that was not rechecked may hide a match for `fail_on`, and `allow_incomplete` is false.
+    - `RUN_FAILED`: A failed job, a tool that cannot keep to the rate limit, a slow site, a lost result or
+      a finding that was not rechecked may hide a match for `fail_on`, and `allow_incomplete` is false.
     - `RUN_FAILED`: `fail_on` has `exploited`, but no data says what is exploited.
     - `OK`: None of the above applies.
     """
@@ -180,12 +181,14 @@ def exit_code(run: Json, totals: Json, fail_on: Sequence[str], *, allow_incomple
 
 def _list_doubts(run: Json, totals: Json, fail_on: Sequence[str]) -> list[str]:
     """Return the reasons why a run may have missed a finding that matches `fail_on`."""
+    gaps = get_field(get_field(run, "summary", Json), "gaps", list[Json])
     failed = sum(
         get_field(gap, "jobs", int) or 1  # A cancelled step may have no jobs.
-        for gap in get_field(get_field(run, "summary", Json), "gaps", list[Json])
+        for gap in gaps
         if gap["status"] in (JobStatus.FAILED, JobStatus.CANCELLED)
         or gap["reason"] in (JobReason.PARTLY_FAILED, RATE_UNSUPPORTED)
     )
+    slow = sum(get_field(gap, "jobs", int) for gap in gaps if gap["reason"] == JobReason.TOO_SLOW)
     unchecked = sum(
         count
         for severity, count in get_field(totals, "not_rechecked", dict[str, int]).items()
@@ -193,7 +196,8 @@ def _list_doubts(run: Json, totals: Json, fail_on: Sequence[str]) -> list[str]:
     )
     counts = {
         "Jobs that failed or did not run": failed,
-        "Results that could not be read": get_field(run, "summary", Json).get("unreadable_records"),
+        "Jobs whose site was too slow to check": slow,
+        "Results that could not be read or stored": get_field(run, "summary", Json).get("unreadable_records"),
         "Earlier findings not rechecked": unchecked,
     }
     return [f"{label}: {count}." for label, count in counts.items() if count]
@@ -204,6 +208,8 @@ async def _scan(request: ScanRequest, state_dir: Path) -> _ScanResult:
         with ApiClient(profile) as client:
             client.get("/v1/findings", {"limit": 1})  # Do not scan with a key that cannot read the results.
             await asyncio.to_thread(_ensure_targets, client, request)
+            if not _is_remote():
+                await _wait_for_worker(client)
             known = scope_query(request.scope)
             names = [*request.targets, *(entry for entries in known.values() for entry in entries)]
             body: Json = {
@@ -217,6 +223,20 @@ async def _scan(request: ScanRequest, state_dir: Path) -> _ScanResult:
             run_id = str(client.post("/v1/runs", body, idempotent=True)["run_id"])
             run = await _watch(client, run_id)
             return await asyncio.to_thread(_read_result, client, run, request)
+
+
+async def _wait_for_worker(client: ApiClient) -> None:
+    """Wait for the scan worker that a local installation starts when it gets its first target.
+
+    A run that starts earlier cannot know which programs are missing, and would keep their steps.
+    """
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_WORKER_WAIT_S):
+            while True:
+                workers = await asyncio.to_thread(lambda: list(client.items("/v1/workers", {})))
+                if any(each["status"] == "online" for each in workers):
+                    return
+                await asyncio.sleep(POLL_S)
 
 
 def _read_result(client: ApiClient, run: Json, request: ScanRequest) -> _ScanResult:

@@ -4,7 +4,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from ipaddress import ip_network
@@ -19,6 +19,7 @@ from runlane.cli.options import DEFAULT_DEFINITION, parse_options, read_definiti
 from runlane.cli.output import note
 from runlane.cli.reports import infer_format, require_writable
 from runlane.core.addresses import parse_address
+from runlane.core.csv_tables import MalformedTable
 from runlane.core.errors import Invalid
 from runlane.core.hosts import MAX_NETWORK_ADDRESSES, format_endpoint
 from runlane.core.severities import RecordSeverity
@@ -28,7 +29,7 @@ from runlane.reports.baseline import Baseline
 from runlane.reports.formats import ReportFormat
 from runlane.scanning.tools.exclusions import infer_exclusion
 from runlane.scanning.tools.portlists import MalformedPorts, format_ports, parse_ports
-from runlane.scanning.tools.targets import MAX_RUN_ADDRESSES, parse_target
+from runlane.scanning.tools.targets import MAX_RUN_ADDRESSES, parse_target, read_target_column
 from runlane.scanning.tools.urls import DEFAULT_PORTS, MalformedUrl, parse_url
 
 ALL_NETWORKS: Final = ("0.0.0.0/0", "::/0")
@@ -210,17 +211,39 @@ def _parse_lists[T](values: Sequence[str], parse: Callable[[str], T]) -> list[T]
         if not (value == "-" or value.startswith(("@", "/", "./")) or is_list_name or os.path.isfile(value)):
             parsed += map(parse, _split_commas([value]))
             continue
+        if not (is_list_name or value.startswith(("@", "/", "./"))) and _is_host(value):
+            raise _usage(
+                f"{value!r} is both a host and a file in this folder. Write @{value} for the file. "
+                "For the host, rename the file or run the command in another folder."
+            )
         name = "standard input" if value == "-" else value.removeprefix("@")
         before = len(parsed)
-        for number, line in enumerate(_read_list(value, name).splitlines(), 1):
+        for number, entries in _split_list(_read_list(value, name), name):
             try:
-                parsed += map(parse, filter(None, _split_commas(line.partition("#")[0].split())))
+                parsed += map(parse, entries)
             except CommandError as error:
                 raise _usage(f"Line {number} of {name}: {error.message}") from error
         if len(parsed) == before:
             raise _usage(f"There are no entries in {name}. Write one per line.")
         note(f"Entries read from {name}: {len(parsed) - before}.")
     return parsed
+
+
+def _is_host(text: str) -> bool:
+    with suppress(Invalid):
+        return bool(parse_target(text, ALL_NETWORKS))
+    return False
+
+
+def _split_list(text: str, name: str) -> Iterator[tuple[int, list[str]]]:
+    """Yield the number and the entries of each line of a list, or of each row of a table's target column."""
+    try:
+        table = read_target_column(text)
+    except MalformedTable as error:
+        raise _usage(f"Line {error.line} of {name}: {error}") from error
+    for number, line in enumerate(text.splitlines(), 1) if table is None else table:
+        entries = (each.strip('";') for each in _split_commas(line.partition("#")[0].split()))
+        yield number, list(filter(None, entries))
 
 
 def _read_list(value: str, name: str) -> str:

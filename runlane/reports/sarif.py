@@ -17,6 +17,11 @@ _LEVELS: Final = {"critical": "error", "high": "error", "medium": "warning", "lo
 _SCORES: Final = {"critical": "9.5", "high": "8.0", "medium": "5.5", "low": "2.0", "info": "0.0"}
 """SARIF has only three levels, so consumers derive the severity from a score in the matching CVSS range."""
 
+MAX_RULE_TAGS: Final = 10
+"""GitHub shows this many, and rejects a log in which a rule has more than 20."""
+MAX_GITHUB_RESULTS: Final = 25_000
+"""GitHub rejects a log with more. Leaving results out would close their alerts."""
+
 _RULE_FIELDS: Final = ("check_id", "name", "description", "remediation", "reference_urls", "tags")
 _PROPERTIES: Final = tuple(name for name in FINDING_FIELDS if name not in _RULE_FIELDS)
 
@@ -48,7 +53,8 @@ def build_sarif(report: Report) -> dict[str, object]:
 
 
 def _rule(finding: Finding) -> dict[str, object]:
-    tags = {"security", *finding.tags, *(f"external/cwe/{cwe.lower()}" for cwe in finding.cwe)}
+    weaknesses = (f"external/cwe/{cwe.lower()}" for cwe in finding.cwe)
+    tags = list(dict.fromkeys(("security", *weaknesses, *finding.tags)))[:MAX_RULE_TAGS]
     return {
         "id": finding.check_id,
         "shortDescription": {"text": finding.name},
@@ -106,6 +112,11 @@ def _message(text: str) -> dict[str, str]:
 
 def _notifications(report: Report) -> Iterator[str]:
     yield from report.warnings
+    if (count := len(report.findings) + len(report.suppressed)) > MAX_GITHUB_RESULTS:
+        yield (
+            f"GitHub accepts at most {MAX_GITHUB_RESULTS:,} results, and this log has {count:,}. "
+            "Export each target or project on its own, and upload each under its own category."
+        )
     if report.checks.unchecked:
         yield f"No check ran on: {', '.join(report.checks.unchecked)}"
     for gap in report.summary.gaps if report.summary else ():

@@ -77,8 +77,8 @@ def _describe(finding: Finding) -> Lines:
 
 
 def describe_due(finding: Finding) -> Lines | None:
-    """Return the time left to fix an open finding. Like `is_overdue`, it counts to the project's date."""
-    deadline = finding.project_due_on or finding.due_on
+    """Return the time left to fix an open finding. Like `is_overdue`, it counts to its earlier date."""
+    deadline = min(filter(None, (finding.project_due_on, finding.due_on)), default=None)
     if deadline is None or finding.status not in OPEN_STATUSES:
         return None
     days = (deadline - datetime.now(UTC).date()).days

@@ -13,12 +13,14 @@ from api.imports.routes import add_finding, start_import
 from api.imports.schemas import ImportQuery, NewFinding
 from api.schemas import Name, NetworkRef, RequestModel
 from runlane.core.names import MAX_IMPORT_BYTES
+from runlane.core.table_dates import DateOrder
 from runlane.workspaces.api_keys import Permission
 
 
 class ImportForm(RequestModel):
     file: Name
     network: NetworkRef = None
+    date_order: DateOrder | None = None
     create_targets: bool = False
 
 
@@ -28,7 +30,7 @@ async def import_results(context: Context) -> Form:
         query = validate(ImportQuery, body.model_dump(exclude={"file"}) | {"name": body.file[:100]})
         with blame("file"):
             started = await start_import(context.access.principal, query, context.request, Response())
-        return Done("Import started.", f"/runs/{started.run_id}")
+        return Done(" ".join(["Import started.", *list(started.warnings)[:1]]), f"/runs/{started.run_id}")
 
     formats = (
         "XML from nmap; JSON from nuclei, httpx, naabu or subfinder; or findings as CSV with the columns "
@@ -38,6 +40,15 @@ async def import_results(context: Context) -> Form:
         Field("file", help=formats, kind="file"),
         await load_network_field(context, "The network in which the scanner ran."),
         Field("create_targets", "Add targets for new hosts", default=context.can(Permission.TARGETS_WRITE)),
+        Field(
+            "date_order",
+            help="For a CSV file whose dates, such as 02/03/2030, can be read in both orders.",
+            choices={
+                "": "As the file shows",
+                **{order: humanize(order.replace("-", " ")) for order in DateOrder},
+            },
+            is_advanced=True,
+        ),
     ]
     return Form(
         "Add the results of another scanner or of a penetration test. Nothing is scanned.",

@@ -1,6 +1,7 @@
 """Console pages for scan targets and their tags."""
 
 from collections.abc import Collection, Sequence
+from typing import Final
 from uuid import UUID
 
 from api.console.components import (
@@ -34,12 +35,18 @@ from api.targets.schemas import TargetImport, TargetQuery, UpdateTagsRequest
 from runlane.core.errors import Invalid
 from runlane.inventory import scopes
 from runlane.inventory.lists.check_states import CheckState
-from runlane.inventory.lists.host_summaries import count_states, find_blocked_targets
+from runlane.inventory.lists.host_summaries import count_states, find_unchecked_targets
 from runlane.inventory.statistics.summaries import TargetSummary, get_target_summaries
 from runlane.inventory.targets import service
 from runlane.inventory.targets.service import Target, count_assets, get_target_values
+from runlane.registry.scan_jobs.optional_steps import ProgramStatus, list_program_usage
 from runlane.scanning.tools.targets import FileFormat
 from runlane.workspaces.api_keys import Permission
+
+_UNCHECKED: Final = {
+    CheckState.BLOCKED: "Blocked: the scanner was kept out of",
+    CheckState.PARTLY_CHECKED: "Partly checked: some checks did not finish on",
+}
 
 
 async def link_targets(context: Context, ids: Collection[UUID]) -> list[Link]:
@@ -70,15 +77,24 @@ def _summarize(summary: TargetSummary) -> Block:
     return Stats([*findings, hosts, services])
 
 
-async def _warn_if_blocked(context: Context, target_id: UUID) -> Notice | None:
+async def _warn_if_unchecked(context: Context, target_id: UUID) -> Notice | None:
     states = await count_states(context.access.conn, context.access.workspace_id, target_id)
     hosts = plural(sum(each.hosts for each in states), "host")
-    for each in states:
-        if each.state is CheckState.BLOCKED:
+    for state, text in _UNCHECKED.items():
+        for each in (each for each in states if each.state is state):
             example = Link(f"such as {each.example}", f"/inventory/hosts/{each.example_id}")
-            return Notice(
-                [f"Blocked: the scanner was kept out of {each.hosts:,} of {hosts}", example], "warn"
-            )
+            return Notice([f"{text} {each.hosts:,} of {hosts}", example], "warn")
+    return None
+
+
+async def _list_left_out(context: Context, run_id: UUID) -> Notice | None:
+    """Name the programs without which the target's latest run went on."""
+    if not context.can(Permission.RUNS_READ):
+        return None
+    programs = await list_program_usage(context.access.conn, context.access.workspace_id, run_id)
+    if missing := [each.name for each in programs if each.status is ProgramStatus.MISSING]:
+        text = f"Not checked with {', '.join(missing)}, which no worker had"
+        return Notice([text, Link("see the latest run", f"/runs/{run_id}")])
     return None
 
 
@@ -91,12 +107,12 @@ async def load_target_columns(context: Context, targets: Sequence[Target]) -> li
         return columns
     conn, workspace_id = context.access.conn, context.access.workspace_id
     summaries = await get_target_summaries(conn, workspace_id, [each.id for each in targets])
-    blocked = await find_blocked_targets(conn, workspace_id, list(summaries))
+    unchecked = await find_unchecked_targets(conn, workspace_id, list(summaries))
 
     def count_findings(target: Target) -> SeverityCounts:
         summary, path = summaries.get(target.id), f"/findings?target={target.id}"
-        if summary and target.id in blocked:
-            return SeverityCounts(summary.findings, path, CheckState.BLOCKED)
+        if summary and target.id in unchecked:
+            return SeverityCounts(summary.findings, path, unchecked[target.id])
         if summary is None or _is_unscanned(summary):
             return SeverityCounts({}, path, CheckState.NOT_SCANNED)
         state = None if summary.scanned_at else "no_full_scan"
@@ -149,7 +165,9 @@ async def show_target(context: Context, target_id: UUID) -> View:
         summary = await get_target_summary(context.access, target_id)
         run = summary.last_run
         surface = await load_surface(context, target, run.run_id if run else None)
-        blocks = [await _warn_if_blocked(context, target_id), _summarize(summary), *surface]
+        unchecked = await _warn_if_unchecked(context, target_id)
+        left_out = await _list_left_out(context, run.run_id) if run else None
+        blocks = [unchecked, left_out, _summarize(summary), *surface]
         facts["Last successful scan"] = summary.scanned_at or "Never"
         facts["Latest run"] = run and Link(f"{run.name} ({run.status})", f"/runs/{run.run_id}")
     actions = [

@@ -88,7 +88,7 @@ class UnfixedReason(StrEnum):
 class Ticket:
     """One version of a ticket in an issue tracker, with times by the tracker's clock.
 
-    `key` identifies the ticket in the tracker's API, and `url` is its link for users.
+    `key` identifies the ticket in the tracker's API, and `url` tells it from those of other repositories.
     """
 
     key: str
@@ -99,6 +99,8 @@ class Ticket:
     body: str = ""
     unfixed_reason: UnfixedReason | None = None
     """Why it was closed, if that is known not to be a fix."""
+    link: str | None = None
+    """Where people open it, if that is not `url`."""
 
 
 @dataclass(frozen=True, slots=True)

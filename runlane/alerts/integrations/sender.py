@@ -323,7 +323,7 @@ async def finalize_attempts(
     for attempt in attempts:
         key = (attempt.delivery.delivery_id, attempt.delivery.attempt)
         result = (attempt.status, attempt.error, attempt.duration_ms)
-        url = attempt.ticket and attempt.ticket.url
+        url = attempt.ticket and (attempt.ticket.link or attempt.ticket.url)
         updates.append((*key, attempt.state, attempt.refusals, *result, url, attempt.retry_delay))
         log_rows.append(
             (*key, attempt.outcome, attempt.status, attempt.excerpt, attempt.error, attempt.duration_ms)
@@ -419,5 +419,11 @@ def _build_attempt_events(integration: IntegrationIdentity, attempt: DeliveryAtt
     if change and not delivery.has_ticket:
         kind, _, subject_id = delivery.subject.partition("/")
         finding_id = UUID(subject_id) if kind == "vulnerability" else None
-        events.append(build(change, reference=attempt.ticket.url[:200], vulnerability_id=finding_id))
+        events.append(
+            build(
+                change,
+                reference=(attempt.ticket.link or attempt.ticket.url)[:200],
+                vulnerability_id=finding_id,
+            )
+        )
     return events

@@ -19,6 +19,7 @@ from runlane.alerts.integrations.deliveries import insert_message
 from runlane.alerts.integrations.model import TICKET_KINDS, IntegrationKind, KnownTicket, Ticket
 from runlane.alerts.integrations.secrets import IntegrationRef
 from runlane.alerts.integrations.service import IntegrationRow, get_integration, list_all_integrations
+from runlane.alerts.integrations.transports.jira import is_gateway
 from runlane.alerts.messages.model import TICKET_REQUESTED
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bridge.events import Severity
@@ -68,7 +69,7 @@ class FindingTicket:
 
 
 _LIST: Final = """
-SELECT t.integration_id, i.name AS integration, t.state, t.key, t.url,
+SELECT t.integration_id, i.name AS integration, t.state, t.key, coalesce(t.link, t.url) AS url,
   split_part(t.subject, '/', 2)::uuid AS finding_id,
   CASE i.status WHEN 'active' THEN coalesce(t.error, i.poll_error)
     ELSE 'The integration is disabled.' END AS error
@@ -95,10 +96,11 @@ WHERE workspace_id = $1 AND integration_id = $2 AND subject = $3 AND url IS DIST
 _STORE_VERSIONS: Final = """
 UPDATE tickets t SET updated_at = u.updated_at, closed_at = u.closed_at, checked_at = clock_timestamp(),
   state = CASE WHEN u.closed_at IS NULL THEN 'open' ELSE 'closed' END, unfixed_reason = u.unfixed_reason,
+  link = u.link,
   handled_closure = CASE WHEN t.unfixed_reason IS NULL OR u.unfixed_reason IS NOT NULL OR u.closed_at IS NULL
                          THEN t.handled_closure END
-FROM unnest($3::text[], $4::text[], $5::timestamptz[], $6::timestamptz[], $7::text[])
-  AS u (key, url, updated_at, closed_at, unfixed_reason)
+FROM unnest($3::text[], $4::text[], $5::timestamptz[], $6::timestamptz[], $7::text[], $8::text[])
+  AS u (key, url, updated_at, closed_at, unfixed_reason, link)
 WHERE t.workspace_id = $1 AND t.integration_id = $2 AND t.key = u.key AND t.url = u.url
   AND t.updated_at <= u.updated_at
   AND (t.state = 'open' AND t.updated_at = u.updated_at AND t.handled_closure = u.closed_at) IS NOT TRUE
@@ -208,7 +210,8 @@ def _parse_link(integration: IntegrationRow, link: str) -> str:
     """Return the key of the ticket that a user named. It must be where the integration creates its own."""
     config = {name: str(value).rstrip("/") for name, value in integration.config.items()}
     if integration.kind is IntegrationKind.JIRA:
-        example, before = f"{config['project']}-12", f"{re.escape(config['url'])}/browse/"
+        site = "https?://[^/]+" if is_gateway(config["url"]) else re.escape(config["url"])
+        example, before = f"{config['project']}-12", f"{site}/browse/"
         key = f"{re.escape(config['project'])}-"
     elif integration.kind is IntegrationKind.LINEAR:
         example, before, key = "ENG-12", "https?://[^/]+/[^/]+/issue/", "[A-Z][A-Z0-9_]{0,20}-"
@@ -260,7 +263,7 @@ async def end_attempt(
 
 async def store_versions(conn: Connection, ref: IntegrationRef, versions: Sequence[Ticket]) -> None:
     """Store the states of the findings' tickets. A version older than the stored one is ignored."""
-    if rows := [(e.key, e.url, e.updated_at, e.closed_at, e.unfixed_reason) for e in versions]:
+    if rows := [(e.key, e.url, e.updated_at, e.closed_at, e.unfixed_reason, e.link) for e in versions]:
         await conn.execute(_STORE_VERSIONS, ref.workspace_id, ref.integration_id, *zip(*rows, strict=True))
 
 

@@ -33,6 +33,14 @@ def import_files(
     network: Annotated[
         str | None, typer.Option("--network", help="The internal network that was scanned, by name or ID.")
     ] = None,
+    date_order: Annotated[
+        str | None,
+        typer.Option(
+            "--date-order",
+            help=f"{choices('runlane.core.table_dates:DateOrder')}, for CSV dates such as 02/03/2030. "
+            "By default, the other rows decide.",
+        ),
+    ] = None,
     existing_only: Annotated[
         bool,
         typer.Option(
@@ -47,8 +55,10 @@ def import_files(
     Files must be XML for nmap and JSON for the other tools. CSV needs the columns Title, Severity and
     Location. Each file appears as a run, although nothing is scanned. Existing findings and services stay
     open even if a file does not mention them. A malformed file is skipped, and the others are still imported.
+    The command fails if a record could not be read, after importing the other records.
     """
     options = {"format": scan_format, "network": network, "create_targets": str(not existing_only).lower()}
+    options["date_order"] = date_order
     results: list[Json] = []
     exit_code = ExitCode.OK
     with open_client() as client:
@@ -65,6 +75,10 @@ def import_files(
             results.append(result)
             if not as_json:
                 _print_summary(result)
+            if result["unreadable"]:
+                exit_code = exit_code or ExitCode.RUN_FAILED
+                message = f"{path}: Unreadable records: {result['unreadable']}. Correct them, and retry."
+                print_error(CommandError(message, ExitCode.RUN_FAILED))
     if as_json:
         print_json(results)
     elif any(result.get("targets_created") for result in results):
@@ -116,4 +130,6 @@ def _print_summary(result: Json) -> None:
     print(f"{escape_controls(result['file'])} ({result['format'] or 'empty'}): {counts.format_map(result)}")
     for reason, count in get_field(result, "reasons", dict[str, int]).items():
         print(f"  {count} rejected. {escape_controls(reason)}")
+    for warning, count in get_field(result, "warnings", dict[str, int]).items():
+        print(f"  {count} incomplete. {escape_controls(warning)}")
     print(f"  Imported as run {result['run_id']}; targets created: {result['targets_created']}")

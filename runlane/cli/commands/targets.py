@@ -26,6 +26,7 @@ from runlane.cli.output import (
     print_list,
     print_result,
 )
+from runlane.core.text_files import WINDOWS_WESTERN, decode_text
 
 app = typer.Typer(
     no_args_is_help=True, help="Manage the domains and addresses to scan, their tags and networks."
@@ -71,9 +72,9 @@ def import_file(
     as_json: JsonFlag = False,
 ) -> None:
     """Import targets from a file. If any line is invalid, nothing is imported."""
-    file_format = "ndjson" if path.suffix in (".ndjson", ".jsonl") else "csv"
+    file_format = "ndjson" if path.suffix.lower() in (".ndjson", ".jsonl") else "csv"
     try:
-        text = path.read_text(encoding="utf-8")
+        text = decode_text(path.read_bytes(), legacy=WINDOWS_WESTERN, errors="strict")
     except (OSError, UnicodeDecodeError) as error:
         raise CommandError(f"Cannot read {path}: {error}", ExitCode.USAGE) from error
     with open_client() as client:

@@ -341,7 +341,7 @@ vulnerabilities = table(
     index("vulnerabilities_by_severity", "workspace_id, severity_rank, risk, id"),
     index(
         "vulnerabilities_by_group",
-        "group_key, workspace_id, risk, COALESCE(project_due_on,due_on), id, assignee_id",
+        "group_key, workspace_id, risk, LEAST(project_due_on,due_on), id, assignee_id",
         include="severity_rank, is_exploited, due_on, project_due_on, asset_id, status",
     ),
     index(
@@ -354,9 +354,7 @@ vulnerabilities = table(
     index("vulnerabilities_run", "run_id"),
     index("vulnerabilities_first_seen", "first_seen"),
     index("vulnerabilities_assigned", "assignee_id, risk, id", where="assignee_id IS NOT NULL"),
-    index(
-        "vulnerabilities_due", "workspace_id, risk, id", where="coalesce(project_due_on, due_on) IS NOT NULL"
-    ),
+    index("vulnerabilities_due", "workspace_id, risk, id", where="least(project_due_on, due_on) IS NOT NULL"),
     index("vulnerabilities_reported", "id", where="fix_reported_at IS NOT NULL"),
     index("vulnerabilities_accepted", "accepted_until", where="accepted_until IS NOT NULL"),
     index("vulnerabilities_asset", "workspace_id, asset_id"),

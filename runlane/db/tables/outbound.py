@@ -127,6 +127,7 @@ tickets = table(
     required("state", sa.Text, default="'requested'"),
     nullable("key", sa.Text),
     nullable("url", sa.Text),
+    nullable("link", sa.Text),  # Where people open it, if that is not `url`.
     nullable("updated_at", Timestamp),  # By the tracker's clock, like `closed_at`.
     nullable("closed_at", Timestamp),
     nullable("unfixed_reason", sa.Text),  # Why it was closed, if that is known not to be a fix.

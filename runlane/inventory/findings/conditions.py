@@ -54,8 +54,8 @@ def counted_sql(finding: str) -> str:
 
 
 def get_deadline(table: FromClause) -> ColumnElement[date]:
-    """Build the date that figures are measured against: the project's, or without one a person's."""
-    return func.coalesce(table.c.project_due_on, table.c.due_on)
+    """Build the date that figures are measured against: the earlier of the project's and a person's."""
+    return func.least(table.c.project_due_on, table.c.due_on)
 
 
 def is_overdue(table: FromClause) -> query.Condition:

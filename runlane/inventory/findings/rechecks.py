@@ -63,8 +63,8 @@ LOST_ADDRESS: Final = "The name no longer has the address on which it was seen."
 _CLOSED_PORT: Final = "Port {} is closed or filtered, while another service of its address answers."
 _DELETED_NAME: Final = "The zone's own server no longer has the name."
 _CLAIMED: Final = (
-    "Somebody has claimed {}, which this host still refers to. If that was you, mark the finding as resolved. "
-    "If not, remove the DNS record, script tag or route at once."
+    "Somebody has claimed {}, which this host still refers to. If that was you, mark the finding as "
+    "resolved. If not, remove the DNS record, script tag or route at once."
 )
 
 

@@ -206,7 +206,7 @@ def _entry(change: _Change, row: Record, remarks: Remarks) -> dict[str, object]:
             "previous_status": before.status,
             "status": after.status,
             "opened_at": after.reopened_at or after.first_seen,
-            "due_on": after.project_due_on or after.due_on,
+            "due_on": min(filter(None, (after.project_due_on, after.due_on)), default=None),
         }
     if isinstance(cause, Triaged | FixReported):
         own = {"status": after.status} if isinstance(cause, Triaged) else {"fix_reported": "true"}

@@ -33,6 +33,9 @@ class CheckState(StrEnum):
     NO_ADDRESS = "no_address"
 
 
+INCOMPLETE_STATES: Final = (CheckState.BLOCKED, CheckState.PARTLY_CHECKED)
+"""The states of hosts that answer, and may have findings that no scan could see. The worse one is first."""
+
 _OBSTACLES: Final[dict[str | None, CheckState]] = {
     JobReason.BLOCKED: CheckState.BLOCKED,
     JobReason.RATE_LIMITED: CheckState.BLOCKED,
@@ -41,6 +44,7 @@ _OBSTACLES: Final[dict[str | None, CheckState]] = {
     JobReason.TLS_REJECTED: CheckState.BLOCKED,
     JobReason.ALL_PORTS_OPEN: CheckState.BLOCKED,
     JobReason.CATCH_ALL: CheckState.PARTLY_CHECKED,
+    JobReason.TOO_SLOW: CheckState.PARTLY_CHECKED,
     JobReason.UNREACHABLE: CheckState.NO_RESPONSE,
     JobReason.UNRESOLVED: CheckState.NO_ADDRESS,
 }

@@ -48,7 +48,7 @@ from runlane.db.tables import (
 )
 from runlane.db.tables.base import Timestamp
 from runlane.inventory.lists import search_texts
-from runlane.inventory.lists.check_states import IS_IN_USE, CheckState, load_checks
+from runlane.inventory.lists.check_states import INCOMPLETE_STATES, IS_IN_USE, CheckState, load_checks
 from runlane.inventory.lists.search_texts import join_texts, text_of
 from runlane.inventory.lists.summary_search import (
     list_own_projects,
@@ -95,16 +95,23 @@ async def count_states(
     return sorted(found, key=lambda each: list(CheckState).index(each.state))
 
 
-async def find_blocked_targets(conn: Connection, workspace_id: UUID, ids: Sequence[UUID]) -> set[UUID]:
-    """Return those of these targets that contain a blocked host which the connection may see."""
+async def find_unchecked_targets(
+    conn: Connection, workspace_id: UUID, ids: Sequence[UUID]
+) -> dict[UUID, CheckState]:
+    """Return the first of `INCOMPLETE_STATES` among each target's hosts that the connection sees."""
     project_ids = await list_own_projects(conn)
     async with whole_workspace(conn):
         hosts = await _select_states(conn, workspace_id, project_ids, ids)
-        blocked = select(hosts).where(hosts.c.check_state == CheckState.BLOCKED, _contains(targets, hosts))
         chosen = select(targets.c.id).where(
             targets.c.workspace_id == workspace_id, query.any_of(targets.c.id, ids)
         )
-        return set(await query.fetch_values(conn, chosen.where(blocked.suffix_with(AS_LOOKUP).exists())))
+        found: dict[UUID, CheckState] = {}
+        for state in reversed(INCOMPLETE_STATES):
+            own = select(hosts).where(hosts.c.check_state == state, _contains(targets, hosts))
+            found |= dict.fromkeys(
+                await query.fetch_values(conn, chosen.where(own.suffix_with(AS_LOOKUP).exists())), state
+            )
+        return found
 
 
 async def _select_states(

@@ -308,7 +308,7 @@ class Finding(_HostEntry):
     assignee: str | None
     due_on: date | None
     project_due_on: date | None = described("The date that its project gives, even if `due_on` was moved.")
-    is_overdue: bool = described("By `project_due_on`, or without one by `due_on`.")
+    is_overdue: bool = described("By the earlier of `project_due_on` and `due_on`.")
     accepted_until: date | None
     is_exploited: bool = described("Whether attackers are known to exploit the vulnerability.")
     group_key: str

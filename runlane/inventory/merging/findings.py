@@ -33,6 +33,7 @@ from runlane.inventory.merging.observations import (
     deduplicate,
     read_ahead,
 )
+from runlane.inventory.merging.reentries import keep_earlier_entries
 from runlane.inventory.merging.sightings import CheckJob, Sighting, assign_findings, describe_jobs
 from runlane.inventory.merging.subjects import PinnedAsset, filter_own_records, pin_assets
 from runlane.inventory.merging.upserts import (
@@ -215,6 +216,7 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
                 seen = await join_wider_findings(conn, seen)
                 await adopt_former_keys(conn, seen, tracker)
                 await assign_findings(conn, seen, tracker)
+                await keep_earlier_entries(conn, seen)
                 rows = await _upsert(conn, seen, tracker)
                 await apply_causes(conn, await find_unjudged(conn, seen, rows), tracker.add_events)
                 await _upsert_locations(conn, seen, rows, tracker)

@@ -135,6 +135,8 @@ class MergeSummary:
     """Whether the job's host names more related domains than may wait for a decision."""
     invalid_names: tuple[str, ...] = ()
     """The subdomains in the job's certificates and links that cannot be scanned, in order."""
+    outside_hosts: Mapping[str, int] = field(default_factory=dict)
+    """The findings, sites and ports among `outside`, counted by their host."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +179,7 @@ class MergeTracker:
     _duplicate: Counter[UUID] = field(default_factory=Counter)
     _new: Counter[UUID] = field(default_factory=Counter)
     _outside: Counter[UUID] = field(default_factory=Counter)
+    _outside_hosts: dict[UUID, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
     _with_omitted_names: set[UUID] = field(default_factory=set)
     _invalid_names: dict[UUID, set[str]] = field(default_factory=lambda: defaultdict(set))
     _deferred: list[asyncio.Task[None]] = field(default_factory=list)
@@ -229,9 +232,14 @@ class MergeTracker:
     def count_new(self, job: MergeJob) -> None:
         self._new[job.job_id] += 1
 
-    def count_outside(self, job: MergeJob, count: int = 1) -> None:
-        """Count records that were skipped because they are not about the job's target or asset."""
+    def count_outside(self, job: MergeJob, count: int = 1, *, host: str | None = None) -> None:
+        """Count records that were skipped because they are not about the job's target or asset.
+
+        Pass their `host` if their loss may hide a finding.
+        """
         self._outside[job.job_id] += count
+        if host:
+            self._outside_hosts[job.job_id][host] += count
 
     async def add_events(self, events: Sequence[Envelope]) -> None:
         self.events += events
@@ -269,6 +277,7 @@ class MergeTracker:
                 has_omitted_names=job.job_id in self._with_omitted_names,
                 has_omitted_domains=job.job_id in self.with_omitted_domains,
                 invalid_names=tuple(sorted(self._invalid_names[job.job_id])),
+                outside_hosts=dict(self._outside_hosts[job.job_id]),
             )
         return summaries
 

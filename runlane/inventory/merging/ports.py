@@ -223,7 +223,7 @@ async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: Merge
                 tracker.count_accepted(job, (record.address, record.port, record.protocol))
                 tracker.mention(job, host.domain, record.certificate.names if record.certificate else ())
             else:
-                tracker.count_outside(job)
+                tracker.count_outside(job, host=record.address)
         if seen:
             await _upsert_ports(conn, seen, tracker)
             if seen := await _prefer_sites(conn, seen):

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from runlane.db.connection import Connection
-from runlane.db.lookups import lookup_sql
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory.merging.observations import MergeJob, check_coverage, columns
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
@@ -31,6 +31,7 @@ _PORT_RESULTS: Final = (None, JobReason.WITHHELD, JobReason.UNREACHABLE, JobReas
 
 # A job without a digest of the state does only part of the work, so it just takes its address's turn.
 # A shared port scan counts for the rotation only under its first host.
+# A site that is too slow for its probe gets no check jobs, so that probe and its later ones are recorded.
 _RECORD: Final = f"""
 INSERT INTO service_checks AS c (workspace_id, service_id, asset_id, tool_id, options, address, network_id,
                                  port, state, tried_at, settled_at, checked_at, reason)
@@ -46,7 +47,11 @@ FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[], $5::text[], $
   CROSS JOIN jsonb_extract_path_text(j.spec, 'digests', '1') digest
   LEFT JOIN {lookup_sql("asset_services", "id = j.service_id")} s ON true
   LEFT JOIN {lookup_sql("assets", "id = r.asset_id AND j.service_id IS NULL")} a ON true
-WHERE (j.spec ? 'digests' OR j.category = 'ports_scanner') AND coalesce(s.id, a.id) IS NOT NULL
+WHERE coalesce(s.id, a.id) IS NOT NULL AND CASE j.category
+  WHEN '{Category.PORTS_SCANNER}' THEN true
+  WHEN '{Category.HTTP_PROBE}' THEN r.reason IS NOT NULL OR EXISTS (
+    SELECT FROM service_checks WHERE service_id = s.id AND tool_id = j.tool_id {AS_LOOKUP})
+  ELSE j.spec ? 'digests' END
 ORDER BY 2, 3, 4, 5, 6, r.at DESC
 ON CONFLICT (service_id, tool_id, options, address, asset_id) DO UPDATE SET
   state = coalesce(excluded.state, c.state), tried_at = excluded.tried_at, reason = excluded.reason,
@@ -58,11 +63,13 @@ WHERE excluded.tried_at >= c.tried_at
 
 async def record_checks(conn: Connection, category: Category, jobs: Sequence[MergeJob]) -> None:
     """Store that these jobs have examined their services. The caller has locked their targets and hosts."""
-    rows = [
-        (job.workspace_id, job.job_id, job.asset_id, job.observed_at, job.reason, *_judge(category, job))
-        for job in jobs
-        if category in (*ROTATING_CATEGORIES, Category.PORTS_SCANNER)
-    ]
+    rows = []
+    for job in jobs:
+        source = (job.workspace_id, job.job_id, job.asset_id, job.observed_at)
+        if category is Category.HTTP_PROBE:
+            rows.append((*source, job.reason if job.reason is JobReason.TOO_SLOW else None, False, False))
+        elif category in (*ROTATING_CATEGORIES, Category.PORTS_SCANNER):
+            rows.append((*source, job.reason, *_judge(category, job)))
     if rows:
         await conn.execute(_RECORD, *columns(rows))
 

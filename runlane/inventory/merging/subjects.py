@@ -18,6 +18,7 @@ from runlane.db.containment import containing_sql
 from runlane.db.lookups import lookup_sql
 from runlane.inventory.merging.observations import MergeJob, MergeTracker
 from runlane.scanning.tools import Category
+from runlane.scanning.tools.records import FindingRecord, HttpRecord
 
 _PIN_TARGETS: Final = """
 SELECT t.workspace_id, t.id, t.kind, t.value, t.network_id
@@ -161,7 +162,8 @@ def filter_own_records[RecordT: HasHost](
         if job.asset_id is not None and asset is not None and record.host in asset.hosts:
             yield job.asset_id, job, record
         else:
-            tracker.count_outside(job)
+            may_hide_finding = isinstance(record, FindingRecord | HttpRecord)
+            tracker.count_outside(job, host=record.host if may_hide_finding else None)
             tracker.mention(job, asset.domain if asset else None, [record.host])
 
 

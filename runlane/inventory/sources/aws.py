@@ -23,6 +23,7 @@ from runlane.inventory.sources.providers import (
 
 _HOME_REGION: Final = "us-east-1"
 _ESCAPE: Final = re.compile(r"\\([0-3][0-7]{2})")
+_UNKNOWN_PARAMETER_CODES: Final = ("UnknownParameter", "InvalidParameter", "InvalidParameterValue")
 
 _Call = Callable[..., Awaitable[dict[str, Any]]]
 
@@ -73,6 +74,9 @@ async def _connect(provider: Provider, service: str, region: str) -> _Call:
             return await asyncio.to_thread(method, **parameters)
         except exceptions.ClientError as error:
             code, status = error.response["Error"].get("Code"), error.response["ResponseMetadata"]
+            # A compatible endpoint that does not know this parameter hides nothing either.
+            if code in _UNKNOWN_PARAMETER_CODES and parameters.pop("IncludeManagedResources", None):
+                return await call(operation, **parameters)
             # The message is left out, because it can quote the credential.
             reason = f"{error.operation_name} in {region}: {code!s:.60}"
             is_transient = status.get("RetryAttempts") or status["HTTPStatusCode"] >= 500
@@ -148,6 +152,7 @@ async def read_addresses(provider: Provider) -> AsyncIterator[Record]:
             "NetworkInterfaces",
             {"NextToken": "NextToken"},
             MaxResults=1000,
+            IncludeManagedResources=True,  # An account may hide the interfaces that AWS manages for it.
         ):
             parts = (interface, *interface.get("PrivateIpAddresses", ()))
             found += [each.get("Association", {}).get("PublicIp") for each in parts]

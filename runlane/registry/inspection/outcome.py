@@ -61,6 +61,7 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     JobReason.UNREACHABLE: "The host did not respond",
     JobReason.UNRESOLVED: "The name did not resolve",
     JobReason.RATE_LIMITED: "The server limited the request rate",
+    JobReason.TOO_SLOW: "The service did not answer web requests in time, so its pages were not checked",
     JobReason.SERVER_ERROR: "The server returned errors",
     JobReason.BLOCKED: "The site refused the scanner, or showed another page in place of its own",
     JobReason.CATCH_ALL: "The site answers every path with the same page",
@@ -110,6 +111,7 @@ _ACTIONS: Final[dict[str, str]] = {
     JobReason.UNREACHABLE: "Check that it is up, and that the scanner has a route to it.",
     JobReason.UNRESOLVED: "Check its DNS records, or pass --resolver.",
     JobReason.RATE_LIMITED: "Scan it with a lower --rate.",
+    JobReason.TOO_SLOW: "Scan it when it is less busy. If it is no web site, exclude its port.",
     JobReason.SERVER_ERROR: "Check the server's log, and scan it again.",
     JobReason.BLOCKED: "If it works in a browser, allow the scanner's address.",
     JobReason.CATCH_ALL: "If it has other pages, scan their URLs.",
@@ -187,7 +189,7 @@ class RunOutcome:
         "The sites that were sent the credentials in `headers`. Null if the run had none.", default=None
     )
     unreadable_records: int = described(
-        "The malformed ones among `rejected_records` that may have been a finding, a port or a site.",
+        "Those of `rejected_records` that may have been a finding, a port or a site of the run's targets.",
         default=0,
     )
 

@@ -47,6 +47,13 @@ _HAS_SUCCEEDED_LATE: Final = f"""(
   OR EXISTS (SELECT FROM work_item_archive WHERE (workspace_id, item_id) = (j.workspace_id, j.work_item_id)
                AND attempts @? '$[*].succeeded_late_at ? (@ != null)' {AS_LOOKUP}))"""
 
+# Compaction deletes the completed jobs and keeps the skipped ones.
+_HAS_SKIPPED_ALL: Final = f"""EXISTS (SELECT FROM jobs j WHERE {_IN_STEP} {AS_LOOKUP})
+  AND NOT EXISTS (SELECT FROM jobs j WHERE {_IN_STEP} AND j.status <> '{JobStatus.SKIPPED}' {AS_LOOKUP})
+  AND NOT EXISTS (
+    SELECT FROM compacted_jobs
+    WHERE (workspace_id, run_id, step_id) = (s.workspace_id, coalesce(s.copied_from, s.run_id), s.step_id))"""
+
 # A scan step can have a million ended jobs, which are not counted.
 _STEPS: Final = f"""
 SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.settlement, s.warning,
@@ -69,6 +76,8 @@ SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.sett
       AND {_IS_CURRENT} {AS_LOOKUP}) AS has_late_success,
   s.condition = '{Condition.UNDO}' AND EXISTS (
     SELECT FROM jobs j WHERE {_IN_STEP} AND j.is_premature AND {_IS_CURRENT} {AS_LOOKUP}) AS is_premature,
+  CASE WHEN $has_all_jobs AND t.toolset <> '{WORKFLOW_TOOLSET}' AND s.status = '{StepStatus.COMPLETED}'
+    THEN {_HAS_SKIPPED_ALL} END AS has_skipped_all,
   c.counts, CASE WHEN c.due_at > statement_timestamp() THEN c.due_at END AS due_at,
   CASE WHEN {_READS_JOBS} THEN (
     SELECT j.id FROM jobs j WHERE {_IN_STEP} AND {_IS_CURRENT} ORDER BY {BY_ATTENTION} LIMIT 1)
@@ -178,6 +187,8 @@ async def load_run_states(
 def _build_step(row: Record, job: JobState | None) -> StepState:
     counts = {JobStatus(status): count for status, count in (row["counts"] or {}).items()}
     total = row["jobs_total"] if row["is_scan"] or not counts else sum(counts.values())
+    if row["has_skipped_all"]:
+        counts[JobStatus.SKIPPED] = total
     if row["jobs_failed"]:
         counts.setdefault(JobStatus.FAILED, row["jobs_failed"])
     is_idle_scan = row["is_scan"] and counts.keys() == {JobStatus.PENDING}

@@ -134,7 +134,7 @@ class StepState:
     """Why it waits for other runs to end."""
     total: int = 0
     counts: Mapping[JobStatus, int] = field(default_factory=dict)
-    """Of a scan step's ended jobs, only the failed ones are counted, and only once it has ended."""
+    """Once a scan step has ended, only its failed jobs are counted, or all if it has skipped every one."""
     due_at: datetime | None = None
     """When the next job of a scan step may start, if all are postponed."""
     job: JobState | None = None
@@ -465,6 +465,8 @@ def _describe_ended_fan_out(step: StepState) -> StatusLine:
             line = StatusLine(
                 DisplayStatus.PARTLY_FAILED, f"{line.text} That is within the step's failure tolerance."
             )
+        elif step.is_scan and step.counts.keys() == {JobStatus.SKIPPED}:
+            line = StatusLine(DisplayStatus.SKIPPED, f"{line.text} The step scanned nothing.")
         elif job and job.lost_attempt:
             line = replace(line, status=DisplayStatus.RECOVERED)
     if job and (job.status is JobStatus.FAILED or job.lost_attempt):

@@ -99,6 +99,8 @@ class StartedImport:
     run_id: UUID
     format: str | None
     targets_created: int
+    unreadable: int
+    warnings: Mapping[str, int]
 
 
 @read_model
@@ -127,6 +129,8 @@ class _Job:
     entries: Sequence[IndexEntry] = ()
     observed_at: datetime | None = None
     rejected: Mapping[str, int] = field(default_factory=dict)
+    address: str = ""
+    """The address on which its findings were seen, if the file names it."""
 
 
 _INSERT_RUN_TARGETS: Final = """
@@ -186,7 +190,7 @@ async def start_import(conn: Connection, request: ScanImport) -> StartedImport:
     for batch in batches:
         await _stage_batch(conn, request, run_id, worker_id, batch)
     await enqueue_start(conn, request.workspace_id, run_id, is_new=True)
-    return StartedImport(run_id, request.file.format, created)
+    return StartedImport(run_id, request.file.format, created, request.file.unreadable, request.file.warnings)
 
 
 async def get_import(conn: Connection, workspace_id: UUID, run_id: UUID) -> ImportSummary:
@@ -228,7 +232,9 @@ async def _assign_targets(
     target_ids = await find_host_targets(conn, *args, hosts)
     entries = [
         entry._replace(host=str(entry.address), is_host_replaced=True)
-        if entry.host not in target_ids and entry.address in target_ids
+        if entry.host not in target_ids
+        and entry.address in target_ids
+        and request.file.format is not ScanFormat.NUCLEI
         else entry
         for entry in request.file.entries
     ]
@@ -274,8 +280,9 @@ def _plan_jobs(
 ) -> list[_Job]:
     """Group an imported file's records into jobs, one per host and record type (such as ports or findings).
 
-    Subdomain records get one job per target instead. The returned list starts with an extra job that only
-    reports the number of rejected records and the reasons.
+    Subdomain records get one job per target instead. Findings get one for each day and address, because
+    a job has only one of each. The returned list starts with an extra job that only reports the number of
+    rejected records and the reasons.
     """
     rejected = dict(request.file.rejected)
     reason = (
@@ -283,17 +290,21 @@ def _plan_jobs(
         if request.create_targets
         else "The host does not belong to any existing target."
     )
-    groups: dict[tuple[UUID, str, Category], list[IndexEntry]] = defaultdict(list)
+    groups: dict[tuple[UUID, str, Category, str, str], list[IndexEntry]] = defaultdict(list)
     for entry in entries:
         if entry.host in target_ids:
             asset = "" if entry.category is Category.SUBDOMAINS else entry.host
-            groups[target_ids[entry.host], asset, entry.category].append(entry)
+            day = address = ""
+            if entry.category is Category.VULNERABILITIES:
+                day = str(entry.observed_at and entry.observed_at.date())
+                address = entry.address or ""
+            groups[target_ids[entry.host], asset, entry.category, day, address].append(entry)
         elif entry.size_bytes:
             add_rejection(rejected, reason)
     planned = [_Job(request.name, Category.BENCH, rejected=rejected)]
-    for (target_id, host, category), group in sorted(groups.items()):
+    for (target_id, host, category, _, address), group in sorted(groups.items()):
         latest = max((entry.observed_at for entry in group if entry.observed_at), default=request.observed_at)
-        planned.append(_Job(host, category, target_id, group, latest))
+        planned.append(_Job(host, category, target_id, group, latest, address=address))
     return planned
 
 
@@ -371,8 +382,9 @@ async def _stage_batch(
     )  # fmt: skip
     outcomes, body = [], BytesIO()
     for row, job in zip(rows, batch, strict=True):
+        coverage: dict[str, object] = {"address": job.address} if job.address else {}
         outcome = JobOutcome(
-            row["id"], 1, Outcome.COMPLETED, None, complete=False, reachable=True, coverage={}
+            row["id"], 1, Outcome.COMPLETED, None, complete=False, reachable=True, coverage=coverage
         )
         outcomes.append(outcome._replace(rejected=job.rejected))
         body.write(b'{"job":"%b","attempt":1,"records":[' % str(row["id"]).encode())

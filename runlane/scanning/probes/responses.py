@@ -74,6 +74,8 @@ class Inconclusive:
 
     reason: JobReason
     detail: str
+    is_timeout: bool = False
+    """Whether a request to a service that accepts connections, or the whole job, ran out of time."""
 
 
 @dataclass(slots=True)

@@ -81,9 +81,11 @@ class _Connection(NamedTuple):
 class NoHttpResponse(Exception):
     """An error for an HTTP request that got no response, not even a status line."""
 
-    def __init__(self, url: Url, detail: str, reason: JobReason = JobReason.UNREACHABLE) -> None:
+    def __init__(
+        self, url: Url, detail: str, reason: JobReason = JobReason.UNREACHABLE, *, is_timeout: bool = False
+    ) -> None:
         super().__init__(f"No response from {url}: {detail}")
-        self.inconclusive = Inconclusive(reason, str(self))
+        self.inconclusive = Inconclusive(reason, str(self), is_timeout)
 
 
 class RequestDropped(NoHttpResponse):
@@ -346,6 +348,7 @@ class WebClient:
                 url,
                 "The request was not sent, because the scan job reached its time limit.",
                 JobReason.INCOMPLETE,
+                is_timeout=True,
             )
         if self._idle[url.origin]:
             try:
@@ -441,7 +444,7 @@ class WebClient:
             if isinstance(failure, EOFError):
                 raise ClosedWithoutResponse(url, _describe(failure)) from failure
             kind = OtherProtocol if isinstance(failure, ValueError) else RequestDropped
-            raise kind(url, _describe(failure)) from failure
+            raise kind(url, _describe(failure), is_timeout=isinstance(failure, TimeoutError)) from failure
         response = WebResponse(
             url=url,
             status=reader.status,

@@ -220,7 +220,12 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
     if site.is_interrupted:
         coverage[INTERRUPTED] = True
     problem = site.problem
-    if problem and site.is_reachable and problem.reason in (JobReason.UNREACHABLE, JobReason.TLS_REJECTED):
+    has_unchecked_paths = any(
+        rule.paths and check.id not in site.covered for check, rule in site.rules.items()
+    )
+    if problem and problem.is_timeout and site.failures >= MAX_FAILURES and has_unchecked_paths:
+        problem = replace(problem, reason=JobReason.TOO_SLOW)
+    elif problem and site.is_reachable and problem.reason in (JobReason.UNREACHABLE, JobReason.TLS_REJECTED):
         problem = replace(problem, reason=JobReason.INCOMPLETE)
     # The coverage is accurate despite any problem, provided that the job lists every earlier finding.
     is_complete = bool(site.covered)

@@ -11,10 +11,10 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
-from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
+from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult, ProbeTarget
 from runlane.scanning.probes.options import PATH_OPTIONS
 from runlane.scanning.probes.redirects import MAX_REDIRECTS, follow_redirects
-from runlane.scanning.probes.responses import WebResponse, resolve_link
+from runlane.scanning.probes.responses import Inconclusive, WebResponse, resolve_link
 from runlane.scanning.probes.technologies import identify_technologies
 from runlane.scanning.probes.tls import describe_session, note_certificate_omissions
 from runlane.scanning.probes.web import (
@@ -50,8 +50,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             except OtherProtocol:
                 continue
             except RequestDropped as error:
-                # Many other protocols also drop an HTTP request, so only a known web service has an outage.
-                problem = error.inconclusive if job.target.was_web else None
+                problem = _judge_drop(job.target, error.inconclusive) or problem
                 was_dropped = True
                 continue
             except NoHttpResponse as error:
@@ -62,6 +61,15 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             result = web_result(coverage, problem or await client.find_ban(chain[-1]), reachable=True)
             return replace(result, complete=False) if job.omissions.has_failure else result
     return web_result(coverage if was_dropped else coverage | {"is_http": False}, problem, reachable=True)
+
+
+def _judge_drop(target: ProbeTarget, drop: Inconclusive) -> Inconclusive | None:
+    """Return the problem of a service that did not answer a request, unless it is likely no web site."""
+    may_be_web = target.was_web or target.service in (None, "unknown") or "http" in str(target.service)
+    if drop.is_timeout and may_be_web:
+        return replace(drop, reason=JobReason.TOO_SLOW)
+    # Many other protocols also close the connection, so only a known web service has an outage.
+    return drop if target.was_web else None
 
 
 async def _request_root(client: WebClient, url: Url) -> WebResponse:

@@ -3,23 +3,26 @@
 Sources of the column names: Runlane's own CSV files, and DefectDojo's "Generic Findings Import".
 """
 
-import csv
-import io
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import urlsplit
 
-from runlane.core.csv_cells import read_csv_cell
-from runlane.core.errors import Invalid
+from runlane.core.csv_tables import Header, MalformedTable, find_header, normalize_heading
 from runlane.core.hosts import normalize_host
 from runlane.core.names import MANUAL_TOOL
 from runlane.core.redaction.scrub import scrub_text
 from runlane.core.severities import RecordSeverity
 from runlane.scanning.tools.adapters.adapter import RawRecord
-from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH, MalformedRecord, digest, parse_sent_url
+from runlane.scanning.tools.records import (
+    CHECK_ID,
+    MAX_EVIDENCE_LENGTH,
+    MalformedRecord,
+    SkippedRecord,
+    digest,
+    parse_sent_url,
+)
 from runlane_sdk._values.text import shorten
 
 MAX_NAME_LENGTH: Final = 500
@@ -52,124 +55,108 @@ _HEADINGS: Final = {
     "Duplicate": "duplicate",
     "IsMitigated": "ismitigated",
 }
-"""Each field's column headings, in lower case and without punctuation. The first that has a value is used."""
+_COLUMNS: Final = {name: headings.split() for name, headings in _HEADINGS.items()}
 _REQUIRED: Final = {"name": "Title", "severity": "Severity", "location": "Location"}
-_TRUE, _FALSE = ("true", "t", "yes", "1"), ("false", "f", "no", "0")
-_OPEN_VALUES: Final = {
-    "status": ("open", "confirmed", "new", "active", "verified"),
-    "Active": _TRUE,
-    "FalsePositive": _FALSE,
-    "Duplicate": _FALSE,
-    "IsMitigated": _FALSE,
+_TRUE, _FALSE = ("true", "t", "yes", "y", "1"), ("false", "f", "no", "n", "0")
+_ENDED: Final = (
+    "accepted", "acceptedrisk", "closed", "done", "duplicate", "falsepositive", "fixed", "inactive",
+    "mitigated", "outofscope", "remediated", "resolved", "riskaccepted", "wontfix",
+)  # fmt: skip
+_STATUS_VALUES: Final = {
+    "status": (("open", "confirmed", "new", "active", "verified"), _ENDED),
+    "Active": (_TRUE, _FALSE),
+    "FalsePositive": (_FALSE, _TRUE),
+    "Duplicate": (_FALSE, _TRUE),
+    "IsMitigated": (_FALSE, _TRUE),
 }
-_DELIMITERS: Final = ",;\t"
-_EXCEL_HINT: Final = re.compile(r"\Asep=.(?=\r?\n)")
-_MAX_HEADER_LENGTH: Final = 10_000
+"""For each field, the values of an open finding and those of any other."""
+_EXPOSURE_VERDICTS: Final = ("confirmed", "likely")
+_SEVERITY_NAMES: Final = {
+    "informational": "info",
+    "information": "info",
+    "none": "info",
+    "moderate": "medium",
+}
+_PLACEHOLDERS: Final = frozenset({"-", "--", "–", "—", "?", "n/a", "#n/a", "na", "none", "null", "unknown"})
+"""What people write into an optional cell that has no value."""
+
+type Warn = Callable[[str], None]
+"""Takes a sentence about an optional value that was left out."""
 
 
-def _read_header(text: str) -> tuple[str, list[str]]:
-    """Return the delimiter and the normalized headings."""
-    line = next(iter(_EXCEL_HINT.sub("", text[:_MAX_HEADER_LENGTH]).lstrip().splitlines()), "")
-    delimiter = max(_DELIMITERS, key=line.count)
-    return delimiter, [_normalize(each) for each in line.split(delimiter)]
-
-
-def _normalize(heading: str) -> str:
-    return re.sub("[^a-z0-9]", "", heading.lower())
-
-
-def is_csv(text: str) -> bool:
-    """Return whether the first line has several columns, of which one is a required one."""
-    headings = _read_header(text)[1]
-    known = {heading for name in _REQUIRED for heading in _HEADINGS[name].split()}
-    is_markup = text[:_MAX_HEADER_LENGTH].lstrip().startswith(("{", "[", "<"))
-    return not is_markup and len(headings) > 1 and not known.isdisjoint(headings)
+def find_finding_header(text: str) -> Header | None:
+    """Return the header of a table that has several columns, of which one is a required one."""
+    header = find_header(text, _COLUMNS)
+    return header if header and header.headings[1:] and header.positions.keys() & _REQUIRED else None
 
 
 def read_rows(text: str) -> Iterator[tuple[int, dict[str, str] | None]]:
     """Yield each row's first line number and its values by field name, or None if it has too many cells.
 
     Raises:
-        Invalid: `import.malformed`, a required column is missing or the quoting is wrong.
+        MalformedTable: A required column is missing, a finding is above the header, or the quoting is wrong.
     """
-    source = io.StringIO(_EXCEL_HINT.sub("", text), newline="")
-    reader = csv.reader(source, delimiter=_read_header(text)[0], strict=True)
-    headings: list[str] = []
-    next_line = 1
-    try:
-        for cells in reader:
-            line, next_line = next_line, reader.line_num + 1
-            if not any(map(str.strip, cells)):
-                continue
-            if not headings:
-                headings = list(map(_normalize, cells))
-                _require_columns(headings)
-            elif any(cells[len(headings) :]):
-                yield line, None
-            else:
-                row = dict(zip(headings, (read_csv_cell(cell).strip() for cell in cells), strict=False))
-                found = {name: filter(None, map(row.get, each.split())) for name, each in _HEADINGS.items()}
-                yield line, {name: value for name, values in found.items() if (value := next(values, ""))}
-    except csv.Error as error:
-        detail = (
-            f"Nothing was imported. Fix line {next_line}: The CSV is malformed: {error}. Check its quotes."
-        )
-        raise Invalid(detail, code="import.malformed") from error
-
-
-def _require_columns(headings: list[str]) -> None:
-    if missing := [
-        each for name, each in _REQUIRED.items() if set(_HEADINGS[name].split()).isdisjoint(headings)
-    ]:
-        raise Invalid(
-            f"Nothing was imported. The first row lacks these columns: {', '.join(missing)}. "
+    header = find_header(text, _COLUMNS)
+    missing = [label for name, label in _REQUIRED.items() if header is None or name not in header.positions]
+    if header is None or missing:
+        raise MalformedTable(
+            header.line if header else 1,
+            f"The header lacks these columns: {', '.join(missing)}. "
             "A CSV file of findings needs Title, Severity and Location.",
-            code="import.malformed",
         )
+    for row in header.read_rows(text):
+        values = {
+            name: value
+            for name, value in header.read(row).items()
+            if name in _REQUIRED or value.lower() not in _PLACEHOLDERS
+        }
+        if row.line > header.line:
+            yield row.line, None if row.cells[len(header.headings) :] else values
+        elif values.keys() >= _REQUIRED.keys() and _read_severity(values["severity"]):
+            raise MalformedTable(row.line, "This finding is above the header. Move the header to the top.")
 
 
-def read_finding(values: Mapping[str, str]) -> RawRecord:
+def read_finding(values: Mapping[str, str], warn: Warn) -> RawRecord:
     """Convert texts, named by the keys of `_HEADINGS`, to the input of `parse_finding_record`.
 
     Unless `check` is given, the title identifies the finding at its location, whatever its case.
 
     Raises:
-        MalformedRecord: With the offending value and a remedy.
+        MalformedRecord: A required value is invalid. The message has the value and a remedy.
+        SkippedRecord: The row is no open finding.
     """
-    _require_open(values)
+    _require_open(values, warn)
     if not 0 < len(name := " ".join(values.get("name", "").split())) <= MAX_NAME_LENGTH:
         raise _invalid("title", name, f"Use 1 to {MAX_NAME_LENGTH} characters.")
-    severity = values.get("severity", "").lower().replace("informational", "info")
-    if severity not in list(RecordSeverity):
+    if (severity := _read_severity(values.get("severity", ""))) is None:
         raise _invalid("severity", values.get("severity", ""), f"Use one of: {', '.join(RecordSeverity)}.")
     slug = "-".join(re.findall("[a-z0-9]+", name.lower()))[:60]
     impact = values.get("impact") and f"Impact: {values['impact']}"
     return {
-        "check": values.get("check") or f"{MANUAL_TOOL}:{slug}-{digest(name.casefold()).hex()[:8]}",
+        "check": _read_check(values.get("check", ""), warn)
+        or f"{MANUAL_TOOL}:{slug}-{digest(name.casefold()).hex()[:8]}",
         "name": name,
         "severity": severity,
         "description": _fit_evidence("\n\n".join(filter(None, (values.get("description"), impact)))),
         **{key: _fit_evidence(values.get(key, "")) for key in ("evidence", "reproduction", "remediation")},
-        **{key: values.get(key) for key in ("discriminator", "cvss_vector", "verdict")},
+        **{key: values.get(key) for key in ("discriminator", "cvss_vector")},
+        "verdict": values.get("verdict", "").lower() or None,
         "references": re.findall(r"https?://[^\s\"<>]*[^\s\"<>,;.]", values.get("references", "")),
         "cve": re.findall("CVE-[0-9]{4}-[0-9]+", values.get("cve", "").upper()),
         "cwe": [f"CWE-{number}" for number in re.findall("[1-9][0-9]*", values.get("cwe", ""))],
-        "cvss_score": _read_score(values.get("cvss_score", "")),
+        "cvss_score": _read_score(values.get("cvss_score", ""), warn),
         "tags": values.get("tags", "").replace(",", " ").split(),
-        **_read_location(values),
+        **_read_location(values, warn),
     }
 
 
-def read_date(text: str | None) -> datetime | None:
-    """Parse an ISO time, MM/DD/YYYY or DD.MM.YYYY, by default in UTC. Raises `MalformedRecord`."""
-    if not text:
-        return None
-    for pattern in (None, "%m/%d/%Y", "%d.%m.%Y"):
-        with suppress(ValueError):
-            time = datetime.strptime(text, pattern) if pattern else datetime.fromisoformat(text)  # noqa: DTZ007
-            if 1970 < time.year < 9999:
-                return time.replace(tzinfo=time.tzinfo or UTC)
-    raise _invalid("date", text, "Use YYYY-MM-DD.")
+def _read_severity(text: str) -> str | None:
+    severity = _SEVERITY_NAMES.get(text.lower(), text.lower())
+    return severity if severity in list(RecordSeverity) else None
+
+
+def describe_omission(field: str, value: str, remedy: str) -> str:
+    return f"The {field} {scrub_text(value[:1000])!r:.60} is invalid, and was left out. {remedy}"
 
 
 def _invalid(field: str, value: str, remedy: str) -> MalformedRecord:
@@ -177,18 +164,39 @@ def _invalid(field: str, value: str, remedy: str) -> MalformedRecord:
     return MalformedRecord(f"The {field} {problem}. {remedy}")
 
 
-def _require_open(values: Mapping[str, str]) -> None:
-    if "verdict" in values and ("product" in values or values["verdict"] != "possible"):
-        raise MalformedRecord("The row is an exposure, which comes from CVE data. Scan the host instead.")
-    for name, accepted in _OPEN_VALUES.items():
-        if (value := values.get(name, accepted[0])).lower() not in accepted:
-            raise MalformedRecord(
+def _require_open(values: Mapping[str, str], warn: Warn) -> None:
+    verdict = values.get("verdict", "").lower()
+    if verdict in _EXPOSURE_VERDICTS or (verdict == "possible" and "product" in values):
+        raise SkippedRecord("The row is an exposure, which comes from CVE data. Scan the host instead.")
+    for name, (open_values, other_values) in _STATUS_VALUES.items():
+        value = values.get(name, open_values[0])
+        if normalize_heading(value) in other_values:
+            raise SkippedRecord(
                 f"Only open findings are imported, but {name} is {value!r:.40}. "
-                f"To import the row, set it to {accepted[0]}."
+                f"To import the row, set it to {open_values[0]}."
             )
+        if normalize_heading(value) not in open_values:
+            warn(describe_omission(name, value, "The finding was imported as open."))
 
 
-def _read_location(values: Mapping[str, str]) -> RawRecord:
+def _read_check(text: str, warn: Warn) -> str | None:
+    if text and not CHECK_ID.fullmatch(text):
+        warn(describe_omission("check ID", text, "The title identifies the finding."))
+        return None
+    return text
+
+
+def _read_port(text: str, warn: Warn) -> tuple[int | None, str | None]:
+    """Return the number and the protocol in a cell such as `53` or `53/udp`."""
+    match = re.fullmatch(r"([0-9]{1,5})(?:[.,]0+)?(?: ?/ ?(tcp|udp))?", text.lower())
+    if match and int(match[1]) <= 65_535:
+        return int(match[1]) or None, match[2]  # Scanners write 0 for a finding of the whole host.
+    if text:
+        warn(describe_omission("port", text, "Use a number from 1 to 65535."))
+    return None, None
+
+
+def _read_location(values: Mapping[str, str], warn: Warn) -> RawRecord:
     text = values.get("location", "")
     try:
         if text.lower().startswith(("http://", "https://")):
@@ -201,24 +209,25 @@ def _read_location(values: Mapping[str, str]) -> RawRecord:
     except ValueError as error:
         remedy = "Use a URL, a host or host:port, such as https://example.com/login."
         raise _invalid("location", text, remedy) from error
-    number = str(port) if port is not None else values.get("port")
-    if number and not (re.fullmatch("[0-9]{1,5}", number) and 0 < int(number) <= 65_535):
-        raise _invalid("port", number, "Use a number from 1 to 65535.")
-    protocol = "udp" if "udp" in (parts.scheme, values.get("protocol", "").lower()) else "tcp"
+    if port == 0:
+        raise _invalid("port", "0", "Use a number from 1 to 65535.")
+    port, suffix = (port, None) if port else _read_port(values.get("port", ""), warn)
+    protocol = "udp" if "udp" in (parts.scheme, suffix, values.get("protocol", "").lower()) else "tcp"
     # Without a scheme, a path makes no URL. It still tells findings apart.
     path = parts.path.rstrip("/")
-    return {"host": host, "port": number and int(number), "protocol": protocol} | (
+    return {"host": host, "port": port, "protocol": protocol} | (
         {"matched_at": text, "discriminator": path} if path else {}
     )
 
 
-def _read_score(text: str) -> float | None:
+def _read_score(text: str, warn: Warn) -> float | None:
     if not text:
         return None
     with suppress(ValueError):
         if 0 <= (score := float(text.replace(",", "."))) <= 10:
             return score
-    raise _invalid("CVSS score", text, "Use a number from 0 to 10.")
+    warn(describe_omission("CVSS score", text, "Use a number from 0 to 10."))
+    return None
 
 
 def _fit_evidence(text: str) -> str:

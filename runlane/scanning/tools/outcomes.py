@@ -37,6 +37,7 @@ class JobReason(StrEnum):
     UNREACHABLE = "unreachable"
     UNRESOLVED = "unresolved"  # the name has no address
     RATE_LIMITED = "rate_limited"
+    TOO_SLOW = "too_slow"  # a service accepts web requests, and does not answer them in time
     BLOCKED = "blocked"  # a site refuses the scanner, or shows it a page in place of its own
     CATCH_ALL = "catch_all"  # every path of a site gets one page, which may or may not be its own
     LOGIN_REQUIRED = "login_required"  # a site asks for a login even on a random path

@@ -49,7 +49,7 @@ _MAX_HEADER_NAME: Final = 200
 _MAX_HEADER_VALUE: Final = 4_000
 
 _SHA256: Final = re.compile(r"[0-9a-f]{64}")
-_CHECK: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,199}")
+CHECK_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,199}")
 _CWE: Final = re.compile(r"CWE-[0-9]{1,6}")
 _CVE: Final = re.compile(r"CVE-[0-9]{4}-[0-9]{1,19}")
 _URL_PARTS: Final = re.compile(r"([^/]*//)(?:[^/?#]*@)?([^/?#]*)(.*)", re.DOTALL)
@@ -79,6 +79,10 @@ class MalformedRecord(ValueError):
     def __init__(self, reason: str) -> None:
         self.reason = clean_text(reason)[:MAX_REASON_LENGTH]
         super().__init__(self.reason)
+
+
+class SkippedRecord(MalformedRecord):
+    """A record that was understood, and holds nothing to store, such as a closed port."""
 
 
 def describe_rejection(error: Exception) -> str:
@@ -569,7 +573,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
     """
     fields = Fields.from_raw(raw)
     check = fields.text("check", 200)
-    if not _CHECK.fullmatch(check):
+    if not CHECK_ID.fullmatch(check):
         raise MalformedRecord(
             "Field 'check' must be an ID of letters, digits and the characters . _ : - that starts with a "
             f"letter or digit, not {check!r:.60}."

@@ -11,11 +11,16 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from enum import StrEnum
+from functools import partial
+from itertools import islice
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from runlane.core.addresses import parse_address
+from runlane.core.csv_tables import MalformedTable
 from runlane.core.errors import Invalid, TooLarge
-from runlane.core.hosts import MalformedHost, is_under, normalize_name
+from runlane.core.hosts import MalformedHost, is_under, normalize_host, normalize_name
+from runlane.core.table_dates import AmbiguousDate, DateOrder, find_order, read_date
 from runlane.core.text_files import WINDOWS_WESTERN, decode_text
 from runlane.scanning.tools import RECORD_PARSERS, manual_findings
 from runlane.scanning.tools.adapters import httpx, nmap_xml, nuclei
@@ -24,7 +29,13 @@ from runlane.scanning.tools.adapters.nmap_findings import ScriptTarget, read_fin
 from runlane.scanning.tools.adapters.projectdiscovery import nested, text_list, text_or_none
 from runlane.scanning.tools.outcomes import add_rejection
 from runlane.scanning.tools.portlists import PROTOCOLS
-from runlane.scanning.tools.records import Category, Fields, MalformedRecord, parse_finding_record
+from runlane.scanning.tools.records import (
+    Category,
+    Fields,
+    MalformedRecord,
+    SkippedRecord,
+    parse_finding_record,
+)
 from runlane.scanning.tools.urls import parse_url
 
 MAX_RECORDS: Final = 100_000
@@ -35,8 +46,10 @@ Parsing multiplies their size by up to 30.
 """
 
 _BLANK: Final = re.compile(r"(?>\s++|(?:#|//)[^\n]*+)*+")
+_MARKUP: Final = re.compile(r"[{<]|\[\s*[]{]")
 _XML_DECLARATION: Final = re.compile(r"<\?xml [^>\n]{0,200}\?>")
 _PRETTY_PRINTED: Final = re.compile(r"\{[ \t\r]*\n")
+_TCP_TEMPLATES: Final = ("http", "network", "ssl", "tcp")
 _RAW_TRAFFIC: Final = frozenset({"request", "response", "body", "template-encoded"})
 
 
@@ -61,7 +74,7 @@ class ScanEntry:
     """The parsed record, or None if the entry only states that the host is up."""
     observed_at: datetime | None = None
     address: str | None = None
-    """For port scanners, the address that was scanned."""
+    """The address that was scanned, if the record names it."""
 
 
 @dataclass(slots=True)
@@ -75,7 +88,10 @@ class ScanFile:
     entries: list[ScanEntry] = field(default_factory=list)
     domains: set[str] = field(default_factory=set)
     """The domains that subfinder was given."""
+    unreadable: int = 0
+    """The rejected records that may have held a result, unlike a closed port or a closed finding."""
     _read: int = 0
+    _omitted: Counter[str] = field(default_factory=Counter)
     _rejected: Counter[str] = field(default_factory=Counter)
     _first_lines: dict[str, int] = field(default_factory=dict)
 
@@ -85,8 +101,20 @@ class ScanFile:
 
         Each message starts with the line number at which the error first occurred.
         """
+        return self._locate(self._rejected)
+
+    @property
+    def warnings(self) -> dict[str, int]:
+        """The number of unreadable optional values, whose records were kept, grouped like `rejected`."""
+        return self._locate(self._omitted)
+
+    def warn(self, line: int, message: str) -> None:
+        self._omitted[message] += 1
+        self._first_lines.setdefault(message, line)
+
+    def _locate(self, messages: Counter[str]) -> dict[str, int]:
         counts: dict[str, int] = {}
-        for reason, count in self._rejected.most_common():
+        for reason, count in messages.most_common():
             where = "Line" if count == 1 else "First on line"
             add_rejection(counts, f"{where} {self._first_lines[reason]}: {reason}", count)
         return counts
@@ -104,6 +132,7 @@ class ScanFile:
         try:
             yield
         except MalformedRecord as error:
+            self.unreadable += not isinstance(error, SkippedRecord)
             self._rejected[error.reason] += 1
             self._first_lines.setdefault(error.reason, line)
 
@@ -111,24 +140,34 @@ class ScanFile:
         RECORD_PARSERS[entry.category](entry.record)
         self.entries.append(entry)
 
-    def add_manual_finding(self, values: Mapping[str, str]) -> None:
+    def add_manual_finding(
+        self, values: Mapping[str, str], line: int = 1, time: datetime | None = None
+    ) -> None:
         """Add a finding that a person reported. Raises the errors of `manual_findings.read_finding`."""
-        record, time = manual_findings.read_finding(values), manual_findings.read_date(values.get("date"))
+        record = manual_findings.read_finding(values, partial(self.warn, line))
         host = parse_finding_record(record).host
         self.entries.append(ScanEntry(Category.VULNERABILITIES, host, record, time))
 
 
-def read_scan_file(content: bytes, scan_format: ScanFormat | None = None) -> ScanFile:
+def read_scan_file(
+    content: bytes, scan_format: ScanFormat | None = None, date_order: DateOrder | None = None
+) -> ScanFile:
     """Parse nmap XML, CSV, or a sequence of JSON objects and arrays of objects with optional comment lines.
 
+    `date_order` applies to the dates of a CSV file that can be read in both orders.
+
     Raises:
-        Invalid: `import.malformed` with the line number, or `import.format` if detection fails.
+        Invalid: `import.malformed` with the line number, `import.format` if detection fails, or
+            `import.date_order` if a date is ambiguous.
         TooLarge: The file has too many records.
     """
     text = decode_text(content)
-    if scan_format is ScanFormat.CSV or (scan_format is None and manual_findings.is_csv(text)):
-        return _read_csv(decode_text(content, legacy=WINDOWS_WESTERN))
     start = _skip_blank(text, 0)
+    may_be_table = scan_format is None and not _MARKUP.match(text, start)
+    if text.strip() and (
+        scan_format is ScanFormat.CSV or (may_be_table and manual_findings.find_finding_header(text))
+    ):
+        return _read_csv(decode_text(content, legacy=WINDOWS_WESTERN), date_order)
     if start == len(text):
         return ScanFile(scan_format)
     if scan_format is ScanFormat.NMAP or (scan_format is None and text[start] == "<"):
@@ -149,19 +188,44 @@ def read_scan_file(content: bytes, scan_format: ScanFormat | None = None) -> Sca
             _read_object(file, Fields.from_raw({k: v for k, v in raw.items() if k not in _RAW_TRAFFIC}))
     if file.format is ScanFormat.HTTPX:
         file.entries = list(_separate_pages(file.entries))
+    elif file.format is ScanFormat.NUCLEI:
+        file.entries = list(_drop_repeated_ports(file.entries))
     return file
 
 
-def _read_csv(text: str) -> ScanFile:
+def _read_csv(text: str, date_order: DateOrder | None) -> ScanFile:
     file = ScanFile(ScanFormat.CSV)
-    for line, values in manual_findings.read_rows(text):
+    try:
+        # One row more than the limit makes `reading` refuse the file.
+        rows = list(islice(manual_findings.read_rows(text), MAX_RECORDS + 1))
+    except MalformedTable as error:
+        raise _malformed(error.line, str(error)) from error
+    order = date_order or find_order(values["date"] for _, values in rows if values and "date" in values)
+    for line, values in rows:
         with file.reading(line):
             if values is None:
                 raise MalformedRecord(
-                    "The row has more cells than the first. Quote text that has a delimiter."
+                    "The row has more cells than the header. Quote text that has a delimiter."
                 )
-            file.add_manual_finding(values)
+            file.add_manual_finding(values, line, _read_row_date(file, line, values.get("date"), order))
     return file
+
+
+def _read_row_date(file: ScanFile, line: int, text: str | None, order: DateOrder | None) -> datetime | None:
+    if text is None:
+        return None
+    try:
+        time = read_date(text, order)
+    except AmbiguousDate as error:
+        raise Invalid(
+            f"Nothing was imported. In the column Date, {text!r:.40} on line {line} may begin with the "
+            "day or with the month, and the other rows do not decide that. Give the date order, as in "
+            "`--date-order day-first` or `--date-order month-first`, or write the dates as YYYY-MM-DD.",
+            code="import.date_order",
+        ) from error
+    if time is None:
+        file.warn(line, manual_findings.describe_omission("date", text, "Use YYYY-MM-DD."))
+    return time
 
 
 def _malformed(line: int, problem: str) -> Invalid:
@@ -234,15 +298,14 @@ def _read_object(file: ScanFile, fields: Fields) -> None:
     match file.format:
         case ScanFormat.NUCLEI:
             if (record := nuclei.read_finding(fields)) is None:
-                raise MalformedRecord(
+                raise SkippedRecord(
                     "The nuclei record is not a finding. It contains either scan statistics or the result "
                     "of a check that found nothing."
                 )
-            host = parse_finding_record(record).host
-            file.entries.append(ScanEntry(Category.VULNERABILITIES, host, record, time))
+            file.entries += _place_nuclei_finding(fields, record, time)
         case ScanFormat.HTTPX:
             if (record := httpx.read_response(fields)) is None:
-                raise MalformedRecord(
+                raise SkippedRecord(
                     "The httpx record describes a request that got no response, so there is nothing to "
                     "import."
                 )
@@ -258,6 +321,18 @@ def _read_object(file: ScanFile, fields: Fields) -> None:
             file.entries.append(ScanEntry(Category.SUBDOMAINS, host, {"name": host}, time))
             if (domain := _name_or_none(text_or_none(fields, "input"))) and is_under(host, domain):
                 file.domains.add(domain)
+
+
+def _place_nuclei_finding(fields: Fields, record: RawRecord, time: datetime | None) -> Iterator[ScanEntry]:
+    """Yield a finding and, if nuclei connected to a name, the open port that links it to the address."""
+    finding, ip = parse_finding_record(record), text_or_none(fields, "ip") or ""
+    address = None
+    if parse_address(ip) and not parse_address(finding.host) and fields.values.get("type") in _TCP_TEMPLATES:
+        address = normalize_host(ip)
+    if address and finding.port:
+        port = {"port": finding.port, "protocol": "tcp", "address": address}
+        yield ScanEntry(Category.PORTS_SCANNER, finding.host, port, time, address)
+    yield ScanEntry(Category.VULNERABILITIES, finding.host, record, time, address)
 
 
 def _read_naabu_port(fields: Fields) -> RawRecord:
@@ -286,6 +361,16 @@ def _name_or_none(text: str | None) -> str | None:
     return None
 
 
+def _drop_repeated_ports(entries: Sequence[ScanEntry]) -> Iterator[ScanEntry]:
+    ports = {}
+    for entry in entries:
+        if entry.category is Category.PORTS_SCANNER:
+            ports[entry.host, str(entry.record)] = entry
+        else:
+            yield entry
+    yield from ports.values()
+
+
 def _separate_pages(entries: Sequence[ScanEntry]) -> Iterator[ScanEntry]:
     """Keep one imported HTTP response per web service. Turn the other responses into URL records.
 
@@ -312,10 +397,10 @@ def _read_nmap(text: str) -> ScanFile:
             _read_nmap_results(file, parser.line, element, ancestors[1], ancestors[0])
         elif element.tag == "script" and ancestors[-1].tag in {"prescript", "postscript"}:
             with file.reading(parser.line):
-                raise MalformedRecord(f"The output of the script {element.get('id')!s:.60} names no host.")
+                raise SkippedRecord(f"The output of the script {element.get('id')!s:.60} names no host.")
         elif element.tag == "os" and element.find("osmatch") is not None:
             with file.reading(parser.line):
-                raise MalformedRecord("Guesses of the operating system are not imported.")
+                raise SkippedRecord("Guesses of the operating system are not imported.")
         elif element.tag == "host" and ancestors and _has_responded(element):
             with suppress(MalformedRecord):  # Its ports have been rejected with this reason.
                 file.entries.append(_read_nmap_host(element, ancestors[0]))
@@ -352,9 +437,7 @@ def _read_nmap_results(file: ScanFile, line: int, element: Element, host: Elemen
     if is_port:
         with file.reading(line):
             if (state := nmap_xml.attribute(element, "state", "state")) != "open":
-                raise MalformedRecord(
-                    f"Only open ports are imported, but this port's state is {state!s:.20}."
-                )
+                raise SkippedRecord(f"Only open ports are imported, but this port's state is {state!s:.20}.")
             entry = _read_nmap_host(host, root)
             file.add(replace(entry, record=nmap_xml.read_port(element, str(entry.address))))
     for script in element.iterfind("script[@id!='banner']"):  # The banner is part of the port's record.

@@ -6,7 +6,7 @@ The child writes the records to a temporary file and returns only their index, t
 import sys
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -17,6 +17,7 @@ import orjson
 
 from runlane.core.errors import Invalid, TooLarge
 from runlane.core.offload import LimitExceeded, run_in_child
+from runlane.core.table_dates import DateOrder
 from runlane.scanning.tools.records import Category, MalformedRecord, parse_sent_url
 from runlane.scanning.tools.redaction import redact_record
 from runlane.scanning.tools.scan_files import MAX_RECORDS, ScanFile, ScanFormat, read_scan_file
@@ -48,6 +49,8 @@ class ScanIndex:
     domains: set[str]
     rejected: Mapping[str, int]
     records_path: Path
+    unreadable: int = 0
+    warnings: Mapping[str, int] = field(default_factory=dict)
 
     def copy_records(self, entries: Sequence[IndexEntry], sink: IO[bytes]) -> None:
         """Write the entries' records to `sink` as JSON objects, separated by commas."""
@@ -68,7 +71,9 @@ def _replace_host(encoded: bytes, host: str) -> bytes:
 
 
 @asynccontextmanager
-async def open_scan_index(source: Path, scan_format: ScanFormat | None) -> AsyncIterator[ScanIndex]:
+async def open_scan_index(
+    source: Path, scan_format: ScanFormat | None, date_order: DateOrder | None = None
+) -> AsyncIterator[ScanIndex]:
     """Parse a scanner's output file. The records can be read until the block ends.
 
     Raises:
@@ -76,7 +81,7 @@ async def open_scan_index(source: Path, scan_format: ScanFormat | None) -> Async
         TooLarge: The file has too many records, or parsing needs too much time or memory.
     """
     with NamedTemporaryFile(prefix="runlane-records-") as records:
-        build = partial(_build_index, source, scan_format, Path(records.name))
+        build = partial(_build_index, source, scan_format, date_order, Path(records.name))
         try:
             index = await run_in_child(build, cpu_limit_s=PARSE_CPU_LIMIT_S)
         except LimitExceeded as error:
@@ -96,8 +101,10 @@ def open_finding_index(values: Mapping[str, str]) -> Iterator[ScanIndex]:
         yield _write_index(file, Path(records.name))
 
 
-def _build_index(source: Path, scan_format: ScanFormat | None, records_path: Path) -> ScanIndex:
-    return _write_index(read_scan_file(source.read_bytes(), scan_format), records_path)
+def _build_index(
+    source: Path, scan_format: ScanFormat | None, date_order: DateOrder | None, records_path: Path
+) -> ScanIndex:
+    return _write_index(read_scan_file(source.read_bytes(), scan_format, date_order), records_path)
 
 
 def _write_index(file: ScanFile, records_path: Path) -> ScanIndex:
@@ -113,4 +120,6 @@ def _write_index(file: ScanFile, records_path: Path) -> ScanIndex:
                 raise TooLarge(
                     f"The file's records exceed {MAX_RECORDS_BYTES} bytes. Split it into smaller files."
                 )
-    return ScanIndex(file.format, entries, file.domains, file.rejected, records_path)
+    return ScanIndex(
+        file.format, entries, file.domains, file.rejected, records_path, file.unreadable, file.warnings
+    )

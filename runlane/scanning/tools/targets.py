@@ -4,10 +4,10 @@ Targets end up in tool arguments, DNS queries and URLs, so only plain domains, I
 are accepted.
 """
 
-import csv
 import json
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import ip_network
@@ -23,6 +23,7 @@ from runlane.core.addresses import (
     parse_address,
     unwrap,
 )
+from runlane.core.csv_tables import Header, MalformedTable, Row, find_header, read_rows
 from runlane.core.errors import Invalid
 from runlane.core.hosts import (
     MAX_NAME_LENGTH,
@@ -47,6 +48,19 @@ MAX_LINES: Final = 10_000
 MAX_TAGS: Final = 20
 
 _TAG: Final = re.compile(r"[a-z0-9][a-z0-9_.:-]{0,63}")
+_TARGET_HEADINGS: Final = (
+    "value",
+    "target",
+    "host",
+    "hostname",
+    "domain",
+    "address",
+    "ipaddress",
+    "ip",
+    "cidr",
+)
+_COLUMNS: Final = {"value": _TARGET_HEADINGS, "tags": ("tags", "tag", "labels")}
+_ANYWHERE: Final = ("0.0.0.0/0", "::/0")
 
 
 class TargetKind(StrEnum):
@@ -68,7 +82,7 @@ class Target:
 class FileFormat(StrEnum):
     """The format of a target import file."""
 
-    CSV = "csv"  # the target, then its tags separated by spaces
+    CSV = "csv"  # without a header, the target and then its tags
     NDJSON = "ndjson"
 
 
@@ -137,27 +151,23 @@ def parse_cidrs(texts: Sequence[str]) -> list[str]:
 def read_targets(
     text: str, file_format: FileFormat, allowed_networks: Sequence[str] = (), *, is_bound: bool = False
 ) -> TargetFile:
-    """Parse a CSV or NDJSON file with one scan target per line, skipping empty lines and a CSV header.
+    """Parse a CSV or NDJSON file with one scan target per line, skipping empty lines and a table's header.
 
     Invalid lines are listed in the result's `errors`. For the address options, see `parse_target`.
 
     Raises:
         Invalid: `targets.too_many` if the file has more than `MAX_LINES` lines.
     """
-    if text.count("\n") > MAX_LINES:
+    if max(text.count("\n"), text.count("\r")) > MAX_LINES:
         detail = f"The file has more than {MAX_LINES} lines. Split it into smaller files."
         raise Invalid(detail, code="targets.too_many", fields={"text": detail})
     targets: dict[Target, frozenset[str]] = {}
     errors: list[LineError] = []
-    for number, line in enumerate(text.lstrip("\ufeff").splitlines(), 1):
-        if not line.strip() or (number == 1 and _is_header(line, file_format)):
-            continue
-        try:
-            value, tags = _parse_csv_line(line) if file_format is FileFormat.CSV else _parse_ndjson_line(line)
+    entries = _read_csv(text, errors) if file_format is FileFormat.CSV else _read_ndjson(text, errors)
+    for line, value, tags in entries:
+        with _collect_error(line, errors):
             target = parse_target(value, allowed_networks, is_bound=is_bound)
             targets[target] = targets.get(target, frozenset()) | frozenset(check_tags(tags))
-        except Invalid as error:
-            errors.append(LineError(number, error.code, error.detail))
     return TargetFile(targets, errors)
 
 
@@ -273,18 +283,102 @@ def _invalid_cidrs(reason: str, detail: str) -> Invalid:
     return Invalid(detail, code=f"network.{reason}", fields={"cidrs": detail})
 
 
-def _is_header(line: str, file_format: FileFormat) -> bool:
-    return file_format is FileFormat.CSV and line.partition(",")[0].strip().lower() in ("value", "target")
-
-
-def _parse_csv_line(line: str) -> tuple[str, list[str]]:
+@contextmanager
+def _collect_error(line: int, errors: list[LineError]) -> Iterator[None]:
     try:
-        cells = next(csv.reader([line], strict=True))
-    except (csv.Error, StopIteration) as error:
-        raise Invalid("The line is not valid CSV.", code="targets.line") from error
-    if len(cells) > 2:
-        raise Invalid(f"The line has {len(cells)} columns. Use two: target and tags.", code="targets.line")
-    return cells[0].strip(), cells[1].split() if len(cells) > 1 else []
+        yield
+    except Invalid as error:
+        errors.append(LineError(line, error.code, error.detail))
+
+
+def read_target_column(text: str) -> list[tuple[int, str]] | None:
+    """Return the line numbers and cells of a table's column of targets, or None if it has no such header.
+
+    Raises:
+        MalformedTable: The quoting is wrong, or a target is above the header.
+    """
+    if (header := _find_target_header(text)) is None:
+        return None
+    return [(row.line, header.read(row).get("value", "")) for row in _read_target_rows(text, header)]
+
+
+def _find_target_header(text: str) -> Header | None:
+    header = find_header(text, _COLUMNS)
+    if header is None or "value" not in header.positions:
+        return None
+    # A comment names a column by chance, and so does a row of data with a tag such as `host`.
+    is_comment = header.cells[0].startswith("#") and header.cells[0] != "#"
+    return None if is_comment or any(map(_is_target, header.cells)) else header
+
+
+def _read_target_rows(text: str, header: Header) -> Iterator[Row]:
+    for row in header.read_rows(text):
+        if row.line > header.line:
+            yield row
+        elif any(map(_is_target, row.cells)):
+            raise MalformedTable(row.line, "This target is above the header. Move the header to the top.")
+
+
+def _read_csv(text: str, errors: list[LineError]) -> Iterator[tuple[int, str, list[str]]]:
+    """Yield the line number, value and tags of each target in a table."""
+    header = _find_target_header(text)
+    try:
+        for row in _read_target_rows(text, header) if header else read_rows(text):
+            if not row.cells[0].startswith("#"):
+                with _collect_error(row.line, errors):
+                    entries = _read_named_cells(row, header) if header else _read_bare_cells(row)
+                    yield from ((row.line, value, tags) for value, tags in entries)
+    except MalformedTable as error:
+        errors.append(LineError(error.line, "targets.line", str(error)))
+
+
+def _read_named_cells(row: Row, header: Header) -> list[tuple[str, list[str]]]:
+    values = header.read(row)
+    if (
+        "tags" not in header.positions
+        and header.headings[0] in ("value", "target")
+        and not header.headings[2:]
+    ):
+        return _read_bare_cells(row)  # The second column has the tags, whatever its heading.
+    if row.cells[len(header.headings) :]:
+        detail = "The line has more cells than the header. Separate tags with spaces."
+        raise Invalid(detail, code="targets.line")
+    return [(values.get("value", ""), _split_tags(values.get("tags", "")))]
+
+
+def _read_bare_cells(row: Row) -> list[tuple[str, list[str]]]:
+    """Read a target and its tags, or a list of addresses."""
+    value, *others = filter(None, row.cells)
+    words = _split_tags(" ".join(others))
+    if words and all(parse_address(word.partition("/")[0]) for word in words):
+        return [(each, []) for each in (value, *words)]
+    if name := next(filter(_is_target, words), None):
+        raise Invalid(
+            f"{name!r} may be a target or a tag. Put each target on a line of its own. "
+            "If it is a tag, begin with the header line 'value,tags'.",
+            code="targets.line",
+        )
+    if others[1:]:
+        detail = f"The line has {len(others) + 1} columns. Use two: target and tags."
+        raise Invalid(detail, code="targets.line")
+    return [(value, words)]
+
+
+def _split_tags(text: str) -> list[str]:
+    return re.findall(r"[^\s,;]+", text.lower())
+
+
+def _is_target(text: str) -> bool:
+    with suppress(Invalid):
+        return bool(parse_address(text) or parse_target(text, _ANYWHERE))
+    return False
+
+
+def _read_ndjson(text: str, errors: list[LineError]) -> Iterator[tuple[int, str, list[str]]]:
+    for number, line in enumerate(text.lstrip("\ufeff").splitlines(), 1):
+        if line.strip():
+            with _collect_error(number, errors):
+                yield number, *_parse_ndjson_line(line)
 
 
 def _parse_ndjson_line(line: str) -> tuple[str, list[str]]:

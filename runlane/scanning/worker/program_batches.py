@@ -365,7 +365,9 @@ class SharedProcessBatch(ProgramBatch):
         for job in jobs:
             by_key[self._mode.job_key(job)].append(job.job_id)
         async with private_folder(self._host.folder) as folder:
-            command = self._mode.command(jobs, options, network.context(str(folder)))
+            intrusive = self._host.intrusive_templates.get(self._adapter.programs[0].name, ())
+            context = replace(network.context(str(folder)), intrusive_templates=intrusive)
+            command = self._mode.command(jobs, options, context)
             for job in jobs:
                 self._tracker.start(job.job_id, command.argv)
             timeout_s = max(1.0, deadline - self._loop.time())

@@ -89,6 +89,8 @@ class ProgramHost:
     """Versions of the available external tools."""
     commands: Mapping[str, InstalledCommand] = field(default_factory=dict)
     """The installed connectors by slug."""
+    intrusive_templates: Mapping[str, list[str]] = field(default_factory=dict)
+    """By program name. It changes when the templates are updated."""
 
 
 @asynccontextmanager

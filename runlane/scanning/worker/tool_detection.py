@@ -48,8 +48,17 @@ class DetectedTools:
     """Executable paths by program name."""
     versions: dict[str, str] = field(default_factory=dict)
     """Versions by tool name, and the version and age of a program's templates under `NAME-templates`."""
+    intrusive_templates: dict[str, list[str]] = field(default_factory=dict)
+    """The result of `Templates.find_intrusive` by program name."""
     disabled: dict[str, str] = field(default_factory=dict)
     """The reason and remedy for each unusable toolset."""
+
+
+@dataclass(frozen=True, slots=True)
+class _InstalledTemplates:
+    status: str
+    """Such as `v10.2.3, 4 days old`, by the newest file."""
+    intrusive: list[str]
 
 
 async def detect_tools(
@@ -77,9 +86,11 @@ async def detect_tools(
                     program, names, launcher, work_dir
                 )
                 if program.templates:
-                    templates[f"{program.name}-templates"] = await _require_templates(
+                    installed = await _require_templates(
                         program.templates, paths[program.name], launcher, may_download
                     )
+                    templates[f"{program.name}-templates"] = installed.status
+                    detected.intrusive_templates[program.name] = installed.intrusive
         except Unavailable as error:
             detected.disabled[toolset] = error.detail
         else:
@@ -89,15 +100,17 @@ async def detect_tools(
     return detected
 
 
-async def _require_templates(templates: Templates, path: str, launcher: Launcher, may_download: bool) -> str:
-    status = await _describe_templates(templates, path, launcher)
-    if status is None and may_download:
+async def _require_templates(
+    templates: Templates, path: str, launcher: Launcher, may_download: bool
+) -> _InstalledTemplates:
+    installed = await _describe_templates(templates, path, launcher)
+    if installed is None and may_download:
         await _update_templates(templates, path, launcher)
-        status = await _describe_templates(templates, path, launcher)
-    if status is None:
+        installed = await _describe_templates(templates, path, launcher)
+    if installed is None:
         command = " ".join((Path(path).name, *templates.update_arguments))
         raise Unavailable(f"{path} has no templates. Run `{command}` as the worker's user, and restart it.")
-    return status
+    return installed
 
 
 async def keep_templates_current(tools: DetectedTools, launcher: Launcher, interval_hours: float) -> None:
@@ -110,8 +123,9 @@ async def keep_templates_current(tools: DetectedTools, launcher: Launcher, inter
                 if interval_hours:
                     await _update_templates(templates, tools.paths[name], launcher)
                 with suppress(Unavailable):
-                    status = await _describe_templates(templates, tools.paths[name], launcher)
-                    tools.versions[f"{name}-templates"] = status or "missing"
+                    installed = await _describe_templates(templates, tools.paths[name], launcher)
+                    tools.versions[f"{name}-templates"] = installed.status if installed else "missing"
+                    tools.intrusive_templates[name] = installed.intrusive if installed else []
         await asyncio.sleep(interval_hours * 3_600 or _DAY_S)
 
 
@@ -126,8 +140,10 @@ async def _update_templates(templates: Templates, path: str, launcher: Launcher)
         log.info("template_update_ended", path=path, output=output.strip()[-_MAX_REASON_CHARS:])
 
 
-async def _describe_templates(templates: Templates, path: str, launcher: Launcher) -> str | None:
-    """Return text such as `v10.2.3, 4 days old`, by the newest file, or None if there are no templates."""
+async def _describe_templates(
+    templates: Templates, path: str, launcher: Launcher
+) -> _InstalledTemplates | None:
+    """Read a program's templates, or return None if there are none."""
     output = await _read_output([path, *templates.status_arguments], launcher, VERSION_TIMEOUT_S)
     if (match := re.search(templates.status_pattern, output)) is None:
         return None
@@ -141,7 +157,8 @@ async def _describe_templates(templates: Templates, path: str, launcher: Launche
         return None
     days = max(0, int(time.time() - newest) // _DAY_S)
     version = _NOT_PRINTABLE.sub("", match["version"])[:20] or "unversioned"
-    return f"{version}, {days} {'day' if days == 1 else 'days'} old"
+    intrusive = await asyncio.to_thread(templates.find_intrusive, Path(match["folder"]))
+    return _InstalledTemplates(f"{version}, {days} {'day' if days == 1 else 'days'} old", intrusive)
 
 
 def find_executables(names: Sequence[str]) -> list[str]:

@@ -100,7 +100,9 @@ async def run_scan_worker(
             queues = [queue.task_queue for queue in joined.queues]
             log.info("worker_joined", worker_id=joined.worker_id, queues=queues)
             await fingerprints.update(api, joined.fingerprints_revision)
-            programs = ProgramHost(launcher, work_dir, tools.paths, tools.versions, commands)
+            programs = ProgramHost(
+                launcher, work_dir, tools.paths, tools.versions, commands, tools.intrusive_templates
+            )
             token = CurrentToken(joined.token or "", [api.use_token])
             containers = mode.create_host(joined.worker_id, incarnation) if mode is not None else None
             session = _WorkerSession(

@@ -13,6 +13,7 @@ from tests.support.bus.receivers import Received, Reply, reply
 
 TEAM = "0192d3a0-0000-7000-8000-0000000000aa"
 PAGE_SIZE = 2
+JIRA_GATEWAY = "/ex/jira/cloud-id"
 
 
 def now() -> datetime:
@@ -52,6 +53,9 @@ class FakeTracker:
     lost_after: str = ""
     """The next change with this name is applied, but gets a 502 response."""
     url: str = ""
+    is_token_expired: bool = False
+    is_hidden: bool = False
+    """Whether the token may not see the repository, project or team."""
 
     def respond(self, request: Received) -> Reply:
         before = len(self.changes)
@@ -100,6 +104,10 @@ class FakeGithub(FakeTracker):
         assert request.headers["authorization"] == "Bearer token-of-github"
         assert request.headers["x-github-api-version"] == "2022-11-28"
         assert request.headers["user-agent"]
+        if self.is_token_expired:
+            return reply({"message": "Bad credentials"}, 401)
+        if self.is_hidden:
+            return reply({"message": "Not Found"}, 404)
         found = re.fullmatch(r"/repos/acme/app/issues(?:/(\d+))?(/comments)?", target.path)
         assert found, target.path
         key, comments = found.groups()
@@ -147,6 +155,16 @@ class FakeGithub(FakeTracker):
 class FakeJira(FakeTracker):
     def route(self, request: Received, target: Any) -> Reply:
         assert request.headers["authorization"] == "Basic bWVAYWNtZS50ZXN0OnRva2VuLW9mLWppcmE="
+        target = target._replace(path=target.path.removeprefix(JIRA_GATEWAY))
+        if self.is_token_expired or self.is_hidden:  # The caller sees no issues, but searches succeed.
+            headers = {"X_Seraph_LoginReason": "AUTHENTICATED_FAILED"} if self.is_token_expired else {}
+            if target.path == "/rest/api/3/search/jql":
+                return reply({"issues": []}, **headers)
+            return reply({"errorMessages": ["Not found"]}, 404, **headers)
+        if target.path == "/rest/api/3/serverInfo":
+            return reply({"baseUrl": "https://acme.atlassian.test"})
+        if target.path == "/rest/api/3/project/SEC":
+            return reply({"id": "1", "key": "SEC"})
         if target.path == "/rest/api/3/search/jql":
             return self._search(request.json)
         if target.path == "/rest/api/3/issue":
@@ -205,14 +223,14 @@ class FakeLinear(FakeTracker):
 
     def route(self, request: Received, target: Any) -> Reply:
         assert target.path == "/graphql"
-        if request.headers["authorization"] != "token-of-linear":
+        if request.headers["authorization"] != "token-of-linear" or self.is_token_expired:
             return reply({"errors": [{"message": "no", "extensions": {"code": "AUTHENTICATION_ERROR"}}]}, 401)
         query, variables = request.json["query"], request.json["variables"]
         if "workflowStates" in query:
             assert variables["team"] == TEAM
             # The newest state comes first, whatever its position.
             states = [{"id": "newest", "position": 2.0}, {"id": variables["type"], "position": 1.0}]
-            return reply({"data": {"workflowStates": {"nodes": states}}})
+            return reply({"data": {"workflowStates": {"nodes": [] if self.is_hidden else states}}})
         for name, handler in (
             ("issueCreate", self._create),
             ("issueUpdate", self._update),
@@ -235,7 +253,7 @@ class FakeLinear(FakeTracker):
             case _:
                 since = datetime.fromisoformat(condition["updatedAt"]["gte"])
                 matches = [item for item in self.unrelated + self.issues if item.updated_at >= since]
-        page, more = paginate(matches, int(variables["after"] or 0))
+        page, more = paginate([] if self.is_hidden else matches, int(variables["after"] or 0))
         info = {"hasNextPage": bool(more), "endCursor": str(more)}
         return {"issues": {"nodes": [self._serialize(item) for item in page], "pageInfo": info}}
 

@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from runlane.core.errors import Invalid
+from runlane.core.table_dates import DateOrder
 from runlane.scanning.tools.records import FindingRecord, parse_finding_record
 from runlane.scanning.tools.scan_files import read_scan_file
 
@@ -77,20 +78,111 @@ def test_title_and_location_identify_a_finding() -> None:
         ("A,low", "The location is missing. Use a URL"),
         ("A,low,the shop", "The location 'the shop' is invalid. Use a URL"),
         ("A,low,a.test:0", "The port '0' is invalid."),
-        ("A,low,a.test,31/12/2020", "The date '31/12/2020' is invalid. Use YYYY-MM-DD."),
         ("A,low,a.test,,surplus", "The row has more cells"),
     ],
 )
 def test_bad_row_is_rejected_alone(row: str, reason: str) -> None:
     file = read_scan_file(f"{HEADER},Date\n{row}\nB,low,a.test".encode())
-    assert len(file.entries) == 1
+    assert (len(file.entries), file.unreadable) == (1, 1)
     assert min(file.rejected).startswith(f"Line 2: {reason}")
 
 
 @pytest.mark.parametrize(
     ("text", "problem"),
-    [("Title,Url\nA,a.test", "columns: Severity"), (f'{HEADER}\n"A,low\n\n', "Fix line 2")],
+    [
+        ("Title,Url\nA,a.test", "columns: Severity"),
+        (f'{HEADER}\n"A,low\n\n', "Fix line 2"),
+        (f"A,low,a.test\n{HEADER}\nB,low,a.test", "line 1: This finding is above the header"),
+        (f"{HEADER},title\nA,low,a.test,B", "Two columns are named 'title'"),
+    ],
 )
 def test_bad_file_is_refused(text: str, problem: str) -> None:
     with pytest.raises(Invalid, match=problem):
         read_scan_file(text.encode())
+
+
+CLEAN = f"{HEADER},CVSS score,Date\nReset,High,a.test,8.1,2026-03-14\nTrace,Low,b.test:80,3.7,2026-03-02\n"
+
+
+def with_dates(first: str, second: str) -> bytes:
+    return CLEAN.replace("2026-03-14", f'"{first}"').replace("2026-03-02", f'"{second}"').encode()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *(CLEAN.replace(",", delimiter) for delimiter in (";", "\t", "|", ", ")),
+        *(
+            f"{title}\n,,,,\n{CLEAN}"
+            for title in ("Report,,,,", "[Draft] Findings", "# Report", "Title,Test; 2026")
+        ),
+        CLEAN.replace("\n", "\r"),
+        CLEAN.replace("\n", "\n,,\n\n"),
+        CLEAN.replace(HEADER, HEADER.upper()),
+        CLEAN.replace("\nTrace", f"\n{CLEAN.splitlines()[0]}\nTrace"),
+        "\n".join(",".join(f'"{cell}"' for cell in line.split(",")[::-1]) for line in CLEAN.splitlines()),
+    ],
+)
+def test_other_ways_of_saving_give_the_same_findings(text: str) -> None:
+    file = read_scan_file(text.encode())
+
+    assert (file.entries, file.rejected) == (read_scan_file(CLEAN.encode()).entries, {})
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("14/03/2026", "02/03/2026"),
+        ("3/14/2026", "3/2/2026"),
+        ("3/14/26 12:00 AM", "3/2/26 0:00"),
+        ("14-03-2026", "02-03-2026"),
+        ("2026-03-14", "02.03.2026"),
+        ("2026/03/14", "20260302"),
+        ("14-Mar-26", "2 March 2026"),
+        ("Saturday, March 14, 2026", "Mar 2nd, 2026"),
+        ("2026-03-14 00:00:00 UTC", "2026-03-02T01:00:00+01:00"),
+        ("46095", "46083"),
+    ],
+)
+def test_spellings_of_dates(first: str, second: str) -> None:
+    file = read_scan_file(with_dates(first, second))
+
+    assert [each.observed_at for each in file.entries] == [
+        datetime(2026, 3, day, tzinfo=UTC) for day in (14, 2)
+    ]
+
+
+@pytest.mark.parametrize("other", ["04/05/2026", "2026-03-14", "03/03/2026"])
+def test_date_that_no_row_decides_needs_its_order(other: str) -> None:
+    content = with_dates("02/03/2026", other)
+
+    with pytest.raises(Invalid, match=r"column Date, '02/03/2026' on line 2 .* `--date-order day-first`"):
+        read_scan_file(content)
+    assert [read_scan_file(content, None, order).entries[0].observed_at for order in DateOrder] == [
+        datetime(2026, 3, 2, tzinfo=UTC),
+        datetime(2026, 2, 3, tzinfo=UTC),
+    ]
+
+
+def test_rows_that_contradict_each_other_decide_no_date() -> None:
+    content = with_dates("14/03/2026", "03/14/2026")
+
+    assert len(read_scan_file(content).entries) == 2
+    with pytest.raises(Invalid, match="line 4"):
+        read_scan_file(content + b"Third,low,a.test,,02/03/2026")
+
+
+@pytest.mark.parametrize("column", ["CVSS score", "Date", "Port", "Status", "Active", "Check ID"])
+@pytest.mark.parametrize(("value", "warnings"), [("n/a", 0), ("-", 0), ("see below", 1)])
+def test_unreadable_optional_cell_keeps_its_finding(column: str, value: str, warnings: int) -> None:
+    file = read_scan_file(f"{HEADER},{column}\nA,high,a.test,{value}".encode())
+
+    assert file.entries == read_scan_file(f"{HEADER}\nA,high,a.test".encode()).entries
+    assert (file.rejected, len(file.warnings)) == ({}, warnings)
+
+
+@pytest.mark.parametrize("status", ["Closed", "false_positive", "Risk accepted", "Won't fix"])
+def test_closed_row_is_rejected_but_not_unreadable(status: str) -> None:
+    file = read_scan_file(f"{HEADER},Status\nA,high,a.test,{status}".encode())
+
+    assert (file.entries, len(file.rejected), file.unreadable) == ([], 1, 0)

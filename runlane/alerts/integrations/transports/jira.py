@@ -18,8 +18,9 @@ from pydantic import AliasPath, AwareDatetime, BaseModel, Field, JsonValue, Stri
 from runlane.alerts.integrations.model import Ticket, UnfixedReason
 from runlane.alerts.integrations.transports.config import BaseUrl, Credential, TransportConfig
 from runlane.alerts.integrations.transports.formatting import COMMAND_LABEL, LINK_TEXT
+from runlane.alerts.integrations.transports.http_requests import OutboundResponse
 from runlane.alerts.integrations.transports.tickets import PAGE_SIZE, TicketContent, TrackerClient, clean_url
-from runlane.alerts.integrations.transports.transport import EndpointUnreachable
+from runlane.alerts.integrations.transports.transport import EndpointUnreachable, SendResult
 from runlane.clients.egress_policy import DeliveryRejected
 
 DONE_CATEGORY: Final = "done"
@@ -28,6 +29,8 @@ DONE_CATEGORY: Final = "done"
 _Label = Annotated[str, StringConstraints(pattern=r"^[!-~]{1,255}$")]
 _Key = Annotated[str, StringConstraints(pattern=r"^[A-Z][A-Z0-9_]{1,20}-[0-9]{1,18}$")]
 _FIELDS: Final = ("status", "resolution", "description", "updated", "statuscategorychangedate")
+_UNAUTHORIZED: Final = 401
+_REFUSED_LOGINS: Final = ("AUTHENTICATED_FAILED", "AUTHENTICATION_DENIED")
 _UNFIXED_NAMES: Final = {
     UnfixedReason.NOT_PLANNED: re.compile(
         r"won.?t (do|fix)|will not (do|fix)|not planned|declined|rejected|cancell?ed|abandoned|incomplete"
@@ -76,6 +79,10 @@ class _CreatedIssue(BaseModel):
     key: _Key
 
 
+class _ServerInfo(BaseModel):
+    base_url: str = Field(alias="baseUrl", pattern="^https?://")
+
+
 class _Transition(BaseModel):
     id: str
     status: str = Field("", validation_alias=AliasPath("to", "name"))
@@ -92,24 +99,30 @@ class JiraTracker:
     def __init__(self, client: AsyncClient, at: datetime, config: JiraConfig, secrets: JiraSecrets) -> None:
         basic = base64.b64encode(f"{config.email}:{secrets.token}".encode()).decode()
         headers = {"Authorization": f"Basic {basic}", "Accept": "application/json"}
-        self._client = TrackerClient(client, at, headers, (secrets.token, basic))
+        self._client = TrackerClient(
+            client, at, headers, (secrets.token, basic), _to_result, _is_login_refused
+        )
         self._config = config
         self._api = f"{config.url}/rest/api/3"
+        self._site_url: str | None = None
 
     async def get(self, key: str) -> Ticket | None:
         issue = await self._client.fetch_ticket(f"{self._api}/issue/{key}?fields={','.join(_FIELDS)}", _Issue)
-        return self._ticket(issue) if issue and issue.key.startswith(f"{self._config.project}-") else None
+        is_own = issue and issue.key.startswith(f"{self._config.project}-")
+        return await self._ticket(issue) if issue and is_own else None
 
     async def find(self, finding: TicketContent, attempted_at: datetime | None) -> Ticket | None:
         found = await self._search(f'labels = "{finding.marker}"')
-        return self._ticket(found.issues[0]) if found.issues else None
+        return await self._ticket(found.issues[0]) if found.issues else None
 
     async def list_changed(self, since: datetime) -> AsyncGenerator[list[Ticket]]:
+        # A search in a project that the caller cannot see finds nothing, whereas this fails.
+        await self._client.request("GET", f"{self._api}/project/{self._config.project}")
         # A number is milliseconds since the epoch. A date would be in the user's time zone.
         condition, token = f"updated >= {int(since.timestamp() * 1_000)}", None
         while True:
             found = await self._search(condition, token)
-            yield [self._ticket(issue) for issue in found.issues]
+            yield [await self._ticket(issue) for issue in found.issues]
             if not (token := found.next_page):
                 return
 
@@ -157,12 +170,43 @@ class JiraTracker:
             f"current status to one that counts as {state}. Add such a transition in Jira."
         )
 
-    def _ticket(self, issue: _Issue) -> Ticket:
+    async def _ticket(self, issue: _Issue) -> Ticket:
         fields, url = issue.fields, clean_url(f"{self._config.url}/browse/{issue.key}")
         closed_at = fields.statuscategorychangedate if fields.category == DONE_CATEGORY else None
         # A team-managed project gives every closed issue the resolution "Done", so the status counts too.
         reason = (_read_reason(fields.resolution) or _read_reason(fields.status)) if closed_at else None
-        return Ticket(issue.key, url, fields.updated, closed_at, str(fields.description), reason)
+        return Ticket(
+            issue.key,
+            url,
+            fields.updated,
+            closed_at,
+            str(fields.description),
+            reason,
+            await self._find_link(issue.key),
+        )
+
+    async def _find_link(self, key: str) -> str | None:
+        """Return an issue's address on its site, if the integration's URL is not that site."""
+        if not is_gateway(self._config.url):
+            return None
+        if self._site_url is None:
+            info = await self._client.fetch("GET", f"{self._api}/serverInfo", None, _ServerInfo)
+            self._site_url = info.base_url.rstrip("/")
+        return clean_url(f"{self._site_url}/browse/{key}")
+
+
+def is_gateway(url: str) -> bool:
+    """Return whether a URL is that of Atlassian's API gateway, which scoped tokens need. It has no pages."""
+    return "/ex/jira/" in url
+
+
+def _is_login_refused(response: OutboundResponse) -> bool:
+    """Return whether Jira has served a request anonymously, as it does if the token has expired."""
+    return response.headers.get("x-seraph-loginreason", "").upper().startswith(_REFUSED_LOGINS)
+
+
+def _to_result(response: OutboundResponse, at: datetime) -> SendResult:
+    return response.to_result(at, status=_UNAUTHORIZED if _is_login_refused(response) else None)
 
 
 def _read_reason(name: str) -> UnfixedReason | None:

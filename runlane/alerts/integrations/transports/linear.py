@@ -24,7 +24,6 @@ from runlane.alerts.integrations.transports.tickets import (
     PAGE_SIZE,
     TicketContent,
     TrackerClient,
-    TrackerError,
     clean_url,
     parse_response,
 )
@@ -142,10 +141,8 @@ class LinearTracker:
     def __init__(
         self, client: AsyncClient, at: datetime, config: LinearConfig, secrets: LinearSecrets
     ) -> None:
-        self._client = TrackerClient(
-            client, at, {"Authorization": secrets.token}, (secrets.token,), _to_result
-        )
-        self._at = at
+        headers = {"Authorization": secrets.token}
+        self._client = TrackerClient(client, at, headers, (secrets.token,), _to_result, _has_errors)
         self._config = config
 
     async def get(self, key: str) -> Ticket | None:
@@ -160,6 +157,12 @@ class LinearTracker:
         return await self.get(self._id(finding.marker))
 
     async def list_changed(self, since: datetime) -> AsyncGenerator[list[Ticket]]:
+        # A search in a team that the key cannot see finds nothing. Every team has a completed state.
+        if not await self._list_states("completed"):
+            raise DeliveryRejected(
+                f"The API key cannot see the Linear team {self._config.team_id}. Check the team's ID and the "
+                "key's access."
+            )
         cursor = None
         while True:
             page = await self._search({"updatedAt": {"gte": since.isoformat()}}, cursor)
@@ -192,9 +195,7 @@ class LinearTracker:
 
     async def move(self, ticket: Ticket, *, is_done: bool) -> None:
         state_type = "completed" if is_done else "unstarted"
-        variables = {"team": str(self._config.team_id), "type": state_type}
-        states = (await self._execute(_STATES, variables, _States)).nodes
-        if not states:
+        if not (states := await self._list_states(state_type)):
             raise DeliveryRejected(
                 f"The Linear team has no workflow state of type '{state_type}'. Add such a state in the "
                 "team's settings in Linear."
@@ -202,14 +203,16 @@ class LinearTracker:
         first = min(states, key=lambda state: state.position)
         await self._execute(_MOVE, {"id": ticket.key, "state": first.id}, _Reply)
 
+    async def _list_states(self, state_type: str) -> list[_State]:
+        variables = {"team": str(self._config.team_id), "type": state_type}
+        return (await self._execute(_STATES, variables, _States)).nodes
+
     async def _execute[ModelT: BaseModel](
         self, query: str, variables: Mapping[str, object], model: type[ModelT]
     ) -> ModelT:
         response = await self._client.request(
             "POST", self._config.api_url, {"query": query.strip(), "variables": variables}
         )
-        if _errors(response):
-            raise TrackerError(_to_result(response, self._at))
         return parse_response(model, response.body)
 
     def _id(self, marker: str) -> str:
@@ -239,6 +242,10 @@ def _errors(response: OutboundResponse) -> list[_Error]:
         return _Errors.model_validate_json(response.body).errors
     except ValidationError:
         return []
+
+
+def _has_errors(response: OutboundResponse) -> bool:
+    return bool(_errors(response))
 
 
 def _to_result(response: OutboundResponse, at: datetime) -> SendResult:

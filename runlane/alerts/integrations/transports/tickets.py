@@ -112,7 +112,10 @@ class Tracker(Protocol):
         """Return the ticket that has the finding's marker. `attempted_at` is as in `KnownTicket`."""
 
     def list_changed(self, since: datetime) -> AsyncGenerator[list[Ticket]]:
-        """Yield one or more pages with all tickets that have changed since a time, including others'."""
+        """Yield one or more pages with all tickets that have changed since a time, including others'.
+
+        It fails if the credential cannot see the repository, project or team.
+        """
 
     async def open(self, finding: TicketContent) -> Ticket:
         """Create the finding's ticket."""
@@ -147,6 +150,8 @@ class TrackerClient:
     headers: Mapping[str, str] = field(repr=False)
     sensitive: tuple[str, ...] = field(repr=False)
     to_result: Callable[[OutboundResponse, datetime], SendResult] = OutboundResponse.to_result
+    is_error: Callable[[OutboundResponse], bool] = lambda _: False
+    """Whether a response with a successful status reports an error."""
 
     async def fetch[ModelT: BaseModel](
         self, method: str, url: str, body: object, model: type[ModelT]
@@ -173,7 +178,7 @@ class TrackerClient:
         content = b"" if body is None else orjson.dumps(body)
         request = OutboundRequest(method, url, headers, content, self.sensitive, MAX_TRACKER_RESPONSE_BYTES)
         response = await send_request(self.client, request)
-        if not response.is_success:
+        if not response.is_success or self.is_error(response):
             raise TrackerError(self.to_result(response, self.at))
         return response
 

@@ -7,6 +7,7 @@ validated so that they cannot start with a hyphen.
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final, Protocol, cast
 
 from runlane.core.addresses import parse_address
@@ -121,6 +122,8 @@ class ToolContext:
     """The URL of the SOCKS5 proxy that enforces the egress policy, if the adapter needs one."""
     resolver: str | None = None
     """The step's or else the system's DNS server as `address:port`. The programs default to public ones."""
+    intrusive_templates: Sequence[str] = ()
+    """The result of `Templates.find_intrusive` for the installed templates."""
 
 
 type Stage = Callable[[ToolJob, ToolOptions, ToolContext], tuple[Command, OutputReader]]
@@ -136,6 +139,8 @@ class Templates:
     files: str
     """A glob pattern for templates in that folder."""
     update_arguments: tuple[str, ...]
+    find_intrusive: Callable[[Path], list[str]]
+    """Lists the files in that folder that the program's own filters would wrongly run as harmless."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,13 +7,14 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
+from urllib.parse import quote
 from xml.etree.ElementTree import Element
 
 from runlane.core.hosts import format_endpoint
 from runlane.scanning.tools.adapters.adapter import RawRecord
 from runlane.scanning.tools.adapters.equivalents import translate_finding
 from runlane.scanning.tools.adapters.nmap_xml import texts
-from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH, SEVERITIES, MalformedRecord
+from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH, SEVERITIES, SkippedRecord
 
 _CVE: Final = re.compile(r"CVE-[0-9]{4}-[0-9]+")
 _SCORE: Final = re.compile(r"[0-9]{1,2}(\.[0-9]+)?")
@@ -109,17 +110,17 @@ def read_findings(script: Element, target: ScriptTarget) -> Iterator[RawRecord]:
             yield translate_finding("nmap", record)
     for table in script.iterfind("table"):
         if check == "vulners":
-            for row in table.iterfind("table"):
-                yield {**_read_vulners(row, table.get("key", "")), **target.locate()}
+            for record in _read_vulners(table):
+                yield record | target.locate()
         elif _value(table, "state").startswith(("VULNERABLE", "LIKELY VULNERABLE")):
             yield {**_read_report(check, table, output), **target.locate()}
 
 
 def read_other_output(script: Element, target: ScriptTarget) -> RawRecord:
-    """Convert a `<script>` without findings to one of severity `info`, or raise `MalformedRecord`."""
+    """Convert a `<script>` without findings to one of severity `info`, or raise `SkippedRecord`."""
     check, output = _read_script(script)
     if not output or output.startswith("ERROR"):
-        raise MalformedRecord(f"The script {check:.60} failed or printed nothing.")
+        raise SkippedRecord(f"The script {check:.60} failed or printed nothing.")
     evidence = (
         "The output may contain credentials and was not kept." if _SECRET_SCRIPTS.search(check) else output
     )
@@ -136,17 +137,39 @@ def _read_script(script: Element) -> tuple[str, str]:
     return script.get("id", "").lower(), script.get("output", "").strip()[:_MAX_OUTPUT_CHARS]
 
 
-def _read_vulners(row: Element, software: str) -> RawRecord:
-    name = _value(row, "id")
-    return {
-        "check": "vulners",
-        "name": name,
-        "discriminator": name,
-        **_rate(_value(row, "cvss"), "info"),
-        "evidence": f"The version of {software} is listed as affected. The flaw itself was not tested.",
-        "cve": _CVE.findall(name),
-        "cpe": [software] if software.startswith("cpe:") else [],
-    }
+def _read_vulners(table: Element) -> Iterator[RawRecord]:
+    """Yield one record for each CVE of a product. The other entries are exploits and advisories."""
+    software = table.get("key", "")
+    rows = {_value(row, "id"): row for row in table.iterfind("table")}
+    references: dict[str, list[str]] = {name: [] for name in rows if _CVE.fullmatch(name)}
+    unrelated = []
+    for name, row in rows.items():
+        if name in references:
+            continue
+        if cves := references.keys() & _CVE.findall(name.upper()):
+            for cve in cves:
+                references[cve].append(
+                    f"https://vulners.com/{quote(_value(row, 'type'))}/{quote(name, ':/')}"
+                )
+        else:
+            unrelated.append(name)
+    evidence = f"The version of {software} is listed as affected. The flaw itself was not tested."
+    if unrelated:
+        evidence += (
+            f" Exploits and advisories for this version that name none of its CVEs: {', '.join(unrelated)}."
+        )
+    for cve, urls in references.items():
+        yield {
+            "check": "vulners",
+            "name": cve,
+            "discriminator": cve,
+            **_rate(_value(rows[cve], "cvss"), "info"),
+            "verdict": "possible",
+            "evidence": evidence[:MAX_EVIDENCE_LENGTH],
+            "references": urls,
+            "cve": [cve],
+            "cpe": [software] if software.startswith("cpe:") else [],
+        }
 
 
 def _read_report(check: str, table: Element, output: str) -> RawRecord:

@@ -34,7 +34,11 @@ from runlane.scanning.tools.adapters.adapter import (
     require_port,
 )
 from runlane.scanning.tools.adapters.equivalents import translate_finding, translate_id
-from runlane.scanning.tools.adapters.nuclei_templates import SELECTION_OPTIONS, select_templates
+from runlane.scanning.tools.adapters.nuclei_templates import (
+    SELECTION_OPTIONS,
+    find_raw_writes,
+    select_templates,
+)
 from runlane.scanning.tools.adapters.options import HEADER_OPTIONS, START_URLS, ToolOptions, integer
 from runlane.scanning.tools.adapters.projectdiscovery import (
     GO_ADDRESS_SPACE,
@@ -87,6 +91,7 @@ def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolCo
     config_args, files = header_files(options, context)
     if context.resolver:
         files[_RESOLVERS_FILE] = f"{context.resolver}\n".encode()
+    excluded = () if options.is_intrusive else context.intrusive_templates
     argv = (
         *("nuclei", "-jsonl", "-silent", "-no-color", "-disable-update-check", "-omit-template", "-omit-raw"),
         *("-http-stats", "-error-log", f"{context.folder}/{_LOG}"),
@@ -94,6 +99,7 @@ def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolCo
         *("-rate-limit", str(options.rate("rate", min(150, 50 * len(jobs))))),
         *("-concurrency", str(options.integer("concurrency", 15))),
         *("-timeout", str(options.integer("request_s", 10))),
+        *(("-exclude-templates", ",".join(excluded)) if excluded else ()),
         *config_args,
         *proxy_arguments(context),
         *(("-resolvers", f"{context.folder}/{_RESOLVERS_FILE}") if context.resolver else ()),
@@ -313,6 +319,7 @@ _TEMPLATES: Final = Templates(
     r"nuclei-templates version: (?P<version>\S*) \((?P<folder>.+)\)",
     "http/*/*.yaml",
     ("-update-templates",),
+    find_raw_writes,
 )
 """Source: nuclei 3.10, `printTemplateVersion` in `cmd/nuclei/main.go`."""
 _NO_TEMPLATES: Final = (

@@ -4,7 +4,8 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Annotated, Final
+from pathlib import Path
+from typing import Annotated, Final, cast
 
 from pydantic import AfterValidator, Field
 
@@ -47,6 +48,8 @@ _HARMLESS_FOLDERS: Final = (
 """The kinds of community template that a scan runs unless it is intrusive."""
 _ONLY_GET: Final = "protocol != 'http' || (body == '' && trim(http_method, '[GET]') == '')"
 """A condition on a template's requests. `http_method` is a list, which `trim` sees as `[GET POST]`."""
+_RAW_GET: Final = re.compile(r"\s*+(?:@.*+\n)*+GET .*+(?:\n[ \t]*+\S.*+)*+\s*+")
+"""Annotations, the request line and headers, and no body."""
 _SERVICE_TAGS: Final = {
     "domain": "dns",
     "java-rmi": "rmi",
@@ -100,6 +103,26 @@ def read_template(text: str) -> CustomTemplate:
     if not types or not isinstance(info, dict) or not all(map(info.get, ("name", "author", "severity"))):
         raise ValueError(f"Template {name!r} needs a request, and an 'info' with name, author and severity")
     return CustomTemplate(name, types, text)
+
+
+def find_raw_writes(folder: Path) -> list[str]:
+    """Return the community templates of a default scan that have a raw request other than a plain GET.
+
+    `_ONLY_GET` cannot see these, because nuclei ignores a raw request that Go's HTTP parser rejects.
+    """
+    files = (file for each in _HARMLESS_FOLDERS for file in (folder / each).rglob("*.yaml"))
+    return sorted(str(file) for file in files if not _has_only_raw_gets(file))
+
+
+def _has_only_raw_gets(file: Path) -> bool:
+    try:
+        if not re.search(r"\braw[\"']?\s*:", text := file.read_text(errors="replace")):
+            return True
+        document = load_document(text, "a nuclei template", MAX_TEMPLATE_BYTES, allows_nul=True)
+        sections = cast("list[dict[str, list[str]]]", document.get("http") or document.get("requests") or [])
+        return all(_RAW_GET.fullmatch(raw) for section in sections for raw in section.get("raw", ()))
+    except OSError, ValueError, TypeError, AttributeError:
+        return False
 
 
 def _validate_templates(texts: list[str]) -> None:

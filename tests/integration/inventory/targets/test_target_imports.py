@@ -15,7 +15,7 @@ ROWS = "SELECT value, tags FROM targets ORDER BY value"
 
 
 async def test_invalid_lines_are_all_reported_and_nothing_is_imported(api: ApiHarness, pool: Pool) -> None:
-    text = 'value,tags\nexample.com,shop\n10.0.0.1\n\n-x\nb.example.com,"BAD"\na,b,c\n"open'
+    text = 'value,tags\nexample.com,shop\n10.0.0.1\n\n-x\nb.example.com,"B@D"\na,b,c\n"open'
 
     async with api.caller("ours") as caller:
         done = await caller.http.post("/v1/targets/import", json={"format": "csv", "text": text})

@@ -26,7 +26,7 @@ from runlane.alerts.messages.model import Message
 from runlane.clients.egress_policy import DeliveryRejected, EgressPolicy
 from runlane.core.errors import Invalid
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, receiver, reply, sender
-from tests.support.bus.trackers import CONFIGS, KINDS, TRACKERS, FakeTracker
+from tests.support.bus.trackers import CONFIGS, JIRA_GATEWAY, KINDS, TRACKERS, FakeTracker
 
 FINDING = UUID("0192d3a0-0000-7000-8000-00000000000f")
 AT = datetime(2026, 12, 1, 8, 0, tzinfo=UTC)
@@ -255,6 +255,12 @@ async def test_late_event_does_not_overrule_the_findings_status(kind: Integratio
             86_400.0,
         ),
         (IntegrationKind.GITHUB, reply({}, 403), 403, None),
+        (
+            IntegrationKind.GITHUB,
+            reply({"message": "You have exceeded a secondary rate limit."}, 403),
+            429,
+            60.0,
+        ),
         (IntegrationKind.GITHUB, reply({}, 301, Location="https://elsewhere.test/"), 301, None),
         (IntegrationKind.JIRA, reply({}, 429, Retry_After="3"), 429, 3.0),
         (IntegrationKind.JIRA, reply({"errorMessages": ["token-of-jira"]}, 401), 401, None),
@@ -341,3 +347,40 @@ async def test_untrusted_resource_id_cannot_inject_into_the_search_query() -> No
 
     [jira] = seen
     assert orjson.loads(jira.body)["jql"].count('"') == 4
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("event_type", [TEST_EVENT, RESOLVED])
+async def test_expired_token_is_refused_whatever_the_status(kind: IntegrationKind, event_type: str) -> None:
+    async with open_tracker(kind) as harness:
+        await harness.send(DETECTED)
+        harness.tracker.is_token_expired = True
+
+        assert (await harness.send(event_type)).status == 401
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_empty_project_passes_the_test_and_a_hidden_one_does_not(kind: IntegrationKind) -> None:
+    async with open_tracker(kind) as harness:
+        assert (await harness.send(TEST_EVENT)).status == 200
+
+        harness.tracker.is_hidden = True
+        if kind is IntegrationKind.LINEAR:
+            with pytest.raises(DeliveryRejected, match="cannot see the Linear team"):
+                await harness.send(TEST_EVENT)
+        else:
+            assert (await harness.send(TEST_EVENT)).status == 404
+
+
+async def test_jira_behind_the_gateway_links_to_its_site_and_keeps_the_stored_url() -> None:
+    async with open_tracker(IntegrationKind.JIRA) as harness:
+        harness.url += JIRA_GATEWAY
+        await harness.send(DETECTED)
+        ticket = (await harness.send(RESOLVED)).ticket
+
+    assert ticket is not None
+    assert (ticket.url, ticket.link) == (
+        f"{harness.url}/browse/SEC-1",
+        "https://acme.atlassian.test/browse/SEC-1",
+    )
+    assert (ticket.closed_at is not None, ticket.unfixed_reason) == (True, None)
