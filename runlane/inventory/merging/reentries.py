@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from runlane.core.names import MANUAL_TOOL
 from runlane.core.redaction.scrub import scrub_text
@@ -63,7 +63,7 @@ def _fill_in(group: Sequence[Sighting], stored: Record) -> list[str]:
     """Complete the sightings of one finding, and return a line for each stored value that they replace."""
     replaced = []
     for name, label in _LABELS.items():
-        before = tuple(stored[name]) if isinstance(stored[name], list) else stored[name]
+        before: Any = tuple(stored[name]) if isinstance(stored[name], list) else stored[name]
         if before in _EMPTY:
             continue
         given = [value for each in group if (value := getattr(each.record, name)) not in _EMPTY]

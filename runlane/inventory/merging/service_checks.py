@@ -63,7 +63,7 @@ WHERE excluded.tried_at >= c.tried_at
 
 async def record_checks(conn: Connection, category: Category, jobs: Sequence[MergeJob]) -> None:
     """Store that these jobs have examined their services. The caller has locked their targets and hosts."""
-    rows = []
+    rows: list[tuple[object, ...]] = []
     for job in jobs:
         source = (job.workspace_id, job.job_id, job.asset_id, job.observed_at)
         if category is Category.HTTP_PROBE:

@@ -158,6 +158,9 @@ async def test_command_imports_files_without_a_scan_worker(
             monkeypatch.setattr("runlane.cli.commands.imports.sys", SimpleNamespace(stdin=stdin))
             repeated = await terminal.run("run", "import", "-", "--format", "naabu", "--json")
         runs = await terminal.run("run", "list", "--kind", "import")
+        (tmp_path / "rows.csv").write_text("Title,Severity,Host,Date\nA,urgent,a.test,02/03/2026")
+        ambiguous = await terminal.run("run", "import", "rows.csv")
+        unreadable = await terminal.run("run", "import", "rows.csv", "--date-order", "day-first")
 
     assert (text.code, repeated.code) == (ExitCode.REFUSED, ExitCode.OK)
     assert "missing.xml: Cannot read the file" in text.err
@@ -170,6 +173,8 @@ async def test_command_imports_files_without_a_scan_worker(
     assert "empty (empty): 0 read" in text.out
     assert counts(json.loads(repeated.out)[0]) == [60, 60, 0, 0, 0]
     assert runs.out.count("completed") == 4
+    assert (ambiguous.code, unreadable.code) == (ExitCode.REFUSED, ExitCode.RUN_FAILED)
+    assert "Unreadable records: 1." in unreadable.err
 
 
 @pytest.mark.core

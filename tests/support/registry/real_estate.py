@@ -57,6 +57,7 @@ server:
     interface: {RESOLVER}
     username: ""
     chroot: ""
+    directory: ""
     pidfile: ""
     module-config: iterator
     qname-minimisation: no

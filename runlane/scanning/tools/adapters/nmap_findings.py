@@ -110,8 +110,8 @@ def read_findings(script: Element, target: ScriptTarget) -> Iterator[RawRecord]:
             yield translate_finding("nmap", record)
     for table in script.iterfind("table"):
         if check == "vulners":
-            for record in _read_vulners(table):
-                yield record | target.locate()
+            for vulnerability in _read_vulners(table):
+                yield {**vulnerability, **target.locate()}
         elif _value(table, "state").startswith(("VULNERABLE", "LIKELY VULNERABLE")):
             yield {**_read_report(check, table, output), **target.locate()}
 

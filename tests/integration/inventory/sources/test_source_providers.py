@@ -283,3 +283,33 @@ async def test_each_connection_obeys_the_egress_rules(sources: SourceHarness, ki
     await sources.api.pool.execute("UPDATE sources SET url = 'http://169.254.169.254'")
 
     await sources.assert_fails(response.json(), "not allowed for outgoing requests")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("knows_managed_resources", [True, False])
+async def test_aws_addresses_include_hidden_managed_interfaces(
+    sources: SourceHarness, knows_managed_resources: bool
+) -> None:
+    def respond(request: Received) -> Reply:
+        form = parse_qs(request.body.decode())
+        if form["Action"] == ["DescribeAddresses"]:
+            return Reply(200, b"<Response><addressesSet/></Response>")
+        wants_managed = form.get("IncludeManagedResources") == ["true"]
+        if wants_managed and not knows_managed_resources:
+            return Reply(
+                400, b"<Response><Errors><Error><Code>UnknownParameter</Code></Error></Errors></Response>"
+            )
+        items = "".join(
+            f"<item><association><publicIp>{address}</publicIp></association></item>"
+            for address in ["192.0.2.1", "192.0.2.2"][: 1 + wants_managed]
+        )
+        return Reply(200, f"<Response><networkInterfaceSet>{items}</networkInterfaceSet></Response>".encode())
+
+    await sources.set_secret("AKIAEXAMPLE:secret/key")
+    async with receiver(respond) as server:
+        url = f"http://127.0.0.1:{server.port}"
+        await sources.save("aws_addresses", "aws", url=url, secret="key", regions=["us-east-1"])
+
+    assert (
+        await sources.api.pool.fetchval("SELECT count(*) FROM source_records") == 1 + knows_managed_resources
+    )

@@ -276,3 +276,21 @@ def test_secret_that_nuclei_extracts_is_not_kept() -> None:
     )
 
     assert "s3cret" not in records(json_lines(result))[0].evidence
+
+
+def test_vulners_gives_one_possible_finding_for_each_cve() -> None:
+    others = "".join(
+        f'<table><elem key="id">{name}</elem><elem key="type">kit</elem><elem key="cvss">9.8</elem></table>'
+        for name in ("KIT:CVE-2099-1/", "EDB-ID:7")
+    )
+    content = NMAP_XML.replace(
+        b"</table></table></script></port>", f"</table>{others}</table></script></port>".encode()
+    )
+
+    [finding] = [
+        e.record for e in read_scan_file(content).entries if e.record and e.record.get("check") == "vulners"
+    ]
+
+    assert (finding["cve"], finding["verdict"]) == (["CVE-2099-1"], "possible")
+    assert finding["references"] == ["https://vulners.com/kit/KIT:CVE-2099-1/"]
+    assert "EDB-ID:7" in str(finding["evidence"])

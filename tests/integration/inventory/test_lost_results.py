@@ -1,0 +1,179 @@
+"""Every result is stored or accounted for, and what was not checked says so."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+from runlane.cli.errors import ExitCode
+from runlane.cli.scan import exit_code
+from runlane.core.errors import Invalid
+from runlane.inventory.lists.check_states import CheckState, load_checks
+from runlane.registry.scan_jobs.lost_records import find_lost_records
+from runlane.scanning.probes import web, webcheck, webprobe
+from runlane.scanning.tools import Category, FanOut
+from runlane.scanning.tools.outcomes import JobReason
+from tests.integration.registry.definitions.test_connectors import add
+from tests.integration.registry.scan_jobs.test_job_outcomes import admit
+from tests.support.api_harness import ApiHarness, Caller
+from tests.support.bus.receivers import receiver
+from tests.support.registry.importer import Importer
+from tests.support.registry.merge_harness import MergeHarness
+from tests.support.scanner.probe_servers import run_job
+from tests.support.scanner.scan_samples import json_lines, nuclei_result
+
+pytestmark = pytest.mark.integration
+
+FINDING = {"name": "Weak reset", "severity": "high", "location": "https://shop.acme.test/reset"}
+PORT = {"address": "127.7.0.3", "port": 80, "protocol": "tcp"}
+JOB = "SELECT id, run_id FROM jobs WHERE workspace_id = $1 AND asset_id = $2 ORDER BY id DESC LIMIT 1"
+
+
+@pytest.fixture
+def importer(api: ApiHarness, caller: Caller) -> Importer:
+    return Importer(api, caller)
+
+
+async def test_connector_is_saved_only_if_its_jobs_can_store_its_records(merge_harness: MergeHarness) -> None:
+    refused = set()
+    for category in Category:
+        for fans_out in FanOut:
+            slug = f"{category}-{fans_out}".replace("_", "-")
+            try:
+                await add(
+                    merge_harness.pool,
+                    merge_harness.workspace_id,
+                    slug=slug,
+                    category=category,
+                    fans_out=fans_out,
+                )
+            except Invalid as error:
+                refused.add((category, fans_out, error.code))
+
+    with_hosts = set(Category) - {Category.SUBDOMAINS, Category.BENCH}
+    assert refused == {(category, FanOut.TARGETS, "connector.fans_out") for category in with_hosts}
+
+
+async def test_skipped_finding_is_lost_only_if_its_host_is_in_the_run(merge_harness: MergeHarness) -> None:
+    site, other = merge_harness, await MergeHarness.create(merge_harness.pool, "theirs.test", "a.theirs.test")
+    await site.add_target("domain", "unscanned.test")
+    await admit(site, "portprobe")
+    row = await site.row(JOB, site.asset_id)
+    exclusion = [{"kind": "host", "value": "excluded.lab.test"}]
+    await site.pool.execute(
+        "UPDATE job_histories SET exclusions = $2 WHERE id = $1", row["run_id"], exclusion
+    )
+    hosts = (
+        "app.lab.test",
+        "db.lab.test",
+        "excluded.lab.test",
+        "unscanned.test",
+        "a.theirs.test",
+        "cdn.example",
+    )
+    findings = ({"check": "c", "name": "C", "severity": "high", "host": host} for host in hosts)
+    job = site.job(Category.VULNERABILITIES, *findings)
+
+    summary = (await site.merge(Category.VULNERABILITIES, job)).summaries[job.job_id]
+
+    async with site.pool.acquire() as conn:
+        lost = [
+            await find_lost_records(conn, each.workspace_id, row["run_id"], row["id"], summary.outside_hosts)
+            for each in (site, other)
+        ]
+    assert (summary.new, summary.outside, lost) == (1, 5, [{"db.lab.test": 1}, {}])
+
+
+async def test_adding_a_finding_again_erases_nothing(
+    api: ApiHarness, caller: Caller, importer: Importer
+) -> None:
+    await api.add_target(caller, "acme.test")
+    first = FINDING | {"description": "Any token works.", "evidence": "token=1 worked", "cvss_score": 8.1}
+    for body in (
+        first,
+        first,
+        FINDING | {"severity": "low"},
+        FINDING | {"severity": "low", "description": "New."},
+    ):
+        await importer.finish(await caller.http.post("/v1/findings", json=body))
+
+    [finding] = (await caller.http.get("/v1/findings")).json()["items"]
+    assert [finding[name] for name in ("severity", "description", "cvss_score")] == ["low", "New.", 8.1]
+    assert await importer.rows("SELECT evidence FROM vulnerabilities") == {("token=1 worked",)}
+    assert await importer.rows("SELECT comment FROM finding_activity") == {
+        ("It was entered again.\nPrevious severity: high",),
+        ("It was entered again.\nPrevious description: Any token works.",),
+    }
+
+
+async def test_each_row_keeps_its_date_and_unreadable_rows_are_counted(importer: Importer) -> None:
+    rows = "A,low,a.test,14/03/2026,\nB,low,a.test,02/03/2026,\nC,urgent,a.test,,\nD,low,a.test,,closed"
+
+    summary = await importer.run(f"Title,Severity,Host,Date,Status\n{rows}".encode())
+
+    assert (summary["merged"], summary["rejected"], summary["unreadable"]) == (2, 2, 1)
+    assert await importer.rows("SELECT name, first_seen FROM vulnerabilities") == {
+        ("A", datetime(2026, 3, 14, tzinfo=UTC)),
+        ("B", datetime(2026, 3, 2, tzinfo=UTC)),
+    }
+
+
+async def test_finding_of_nuclei_is_found_by_its_address(caller: Caller, importer: Importer) -> None:
+    await importer.run(json_lines(nuclei_result("http://a.test/", type="http", ip="192.0.2.10")))
+
+    [finding] = (await caller.http.get("/v1/findings?host=192.0.2.10")).json()["items"]
+
+    assert (finding["host"], finding["addresses"]) == ("a.test", ["192.0.2.10"])
+    assert await importer.rows("SELECT addresses::text FROM assets") == {("{}",)}
+
+
+@pytest.mark.parametrize(
+    ("probe", "service", "reason"),
+    [
+        (webprobe, None, JobReason.TOO_SLOW),
+        (webprobe, "http", JobReason.TOO_SLOW),
+        (webprobe, "mysql", None),
+        (webcheck, "http", JobReason.TOO_SLOW),
+    ],
+)
+async def test_site_that_does_not_answer_in_time_says_so(
+    monkeypatch: pytest.MonkeyPatch, probe, service: str | None, reason: JobReason | None
+) -> None:
+    monkeypatch.setattr(web, "REQUEST_TIMEOUT_S", 0.05)
+    async with receiver(lambda _: None) as server:
+        target = {"host": "127.0.0.1", "port": server.port, "tls": False, "service": service}
+        records, result = await run_job(probe.run_job, target)
+
+    assert (records, result.reason) == ([], reason)
+
+
+async def test_slow_site_is_partly_checked_until_it_answers(merge_harness: MergeHarness) -> None:
+    site = merge_harness
+    await site.merge(Category.PORTS_SCANNER, site.job(Category.PORTS_SCANNER, PORT))
+    await admit(site, "webprobe")
+    row, states = await site.row(JOB, site.asset_id), []
+    for minute, reason in enumerate((JobReason.TOO_SLOW, None), 1):
+        await site.merge(
+            Category.HTTP_PROBE, site.job(Category.HTTP_PROBE, minute=minute, job_id=row["id"], reason=reason)
+        )
+        async with site.pool.acquire() as conn, conn.transaction():
+            states.append((await load_checks(conn, site.workspace_id, [site.asset_id]))[site.asset_id])
+
+    assert states == [CheckState.PARTLY_CHECKED, CheckState.NOT_SCANNED]
+
+
+@pytest.mark.parametrize(
+    ("status", "reason", "code"),
+    [
+        ("completed", "too_slow", ExitCode.RUN_FAILED),
+        ("skipped", "out_of_scope", ExitCode.OK),
+        ("skipped", "no_worker", ExitCode.OK),
+    ],
+)
+def test_gate_fails_for_a_slow_site_but_not_for_an_exclusion(
+    status: str, reason: str, code: ExitCode
+) -> None:
+    summary = {"warning": None, "gaps": [{"status": status, "reason": reason, "jobs": 1}]}
+    run, totals = {"status": "completed", "summary": summary}, {"findings": [], "not_rechecked": {}}
+
+    assert exit_code(run, totals, ["high"]) == code
+    assert exit_code(run, totals, ["high"], allow_incomplete=True) == ExitCode.OK
