@@ -89,7 +89,7 @@ async def test_port_closes_for_every_host_of_its_address(estate: Estate) -> None
     await estate.scan(DEMO)
 
     statuses = {each["check_id"]: (each["status"], each["host_count"]) for each in await estate.findings()}
-    assert statuses == {ENV: ("resolved", 3), REDIS: ("open", 3)}
+    assert statuses == {ENV: ("closed", 3), REDIS: ("open", 3)}
 
 
 async def test_retest_verifies_no_fix_on_the_ports_that_it_compares_with(estate: Estate) -> None:

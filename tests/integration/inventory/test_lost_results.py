@@ -1,6 +1,7 @@
 """Every result is stored or accounted for, and what was not checked says so."""
 
 from datetime import UTC, datetime
+from runpy import run_path
 
 import pytest
 
@@ -8,7 +9,12 @@ from runlane.cli.errors import ExitCode
 from runlane.cli.scan import exit_code
 from runlane.core.errors import Invalid
 from runlane.inventory.lists.check_states import CheckState, load_checks
+from runlane.registry.inspection.step_states import load_run_states
+from runlane.registry.lifecycle.status_text import describe_step
+from runlane.registry.policies.exclusions import skip_jobs
+from runlane.registry.runs.service import mark_running
 from runlane.registry.scan_jobs.lost_records import find_lost_records
+from runlane.reports import sarif
 from runlane.scanning.probes import web, webcheck, webprobe
 from runlane.scanning.tools import Category, FanOut
 from runlane.scanning.tools.outcomes import JobReason
@@ -16,8 +22,10 @@ from tests.integration.registry.definitions.test_connectors import add
 from tests.integration.registry.scan_jobs.test_job_outcomes import admit
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.bus.receivers import receiver
+from tests.support.paths import ROOT
 from tests.support.registry.importer import Importer
 from tests.support.registry.merge_harness import MergeHarness
+from tests.support.registry.run_changes import close_step
 from tests.support.scanner.probe_servers import run_job
 from tests.support.scanner.scan_samples import json_lines, nuclei_result
 
@@ -177,3 +185,58 @@ def test_gate_fails_for_a_slow_site_but_not_for_an_exclusion(
 
     assert exit_code(run, totals, ["high"]) == code
     assert exit_code(run, totals, ["high"], allow_incomplete=True) == ExitCode.OK
+
+
+async def test_step_whose_jobs_were_all_skipped_is_not_shown_as_completed(
+    merge_harness: MergeHarness,
+) -> None:
+    site = merge_harness
+    await admit(site, "portprobe")
+    run_id = (await site.row(JOB, site.asset_id))["run_id"]
+    async with site.pool.acquire() as conn, conn.transaction():
+        job_ids = await conn.fetchval("SELECT array_agg(id) FROM jobs WHERE run_id = $1", run_id)
+        await mark_running(conn, run_id)
+        await skip_jobs(conn, job_ids, "no_worker")
+        await close_step(conn, run_id, "only")
+        run = (await load_run_states(conn, site.workspace_id, [run_id], has_all_jobs=True))[run_id]
+
+    line = describe_step(run.steps[0], run)
+
+    assert (line.status, line.text.endswith("skipped. The step scanned nothing.")) == ("skipped", True)
+
+
+async def test_sarif_keeps_to_the_limits_of_github(
+    caller: Caller, importer: Importer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tags = " ".join(f"tag{number}" for number in range(21))
+    await importer.run(f"Title,Severity,Host,CWE,Tags\nA,low,a.test,79,{tags}\nB,low,a.test".encode())
+    logs = []
+    for limit in (2, 1):
+        monkeypatch.setattr(sarif, "MAX_GITHUB_RESULTS", limit)
+        logs.append((await caller.http.get("/v1/report?format=sarif")).json()["runs"][0])
+
+    kept = max((rule["properties"]["tags"] for rule in logs[0]["tool"]["driver"]["rules"]), key=len)
+    assert (len(kept), {"security", "external/cwe/cwe-79"} <= set(kept)) == (10, True)
+    assert [("GitHub accepts" in str(log["invocations"]), len(log["results"])) for log in logs] == [
+        (False, 2),
+        (True, 2),
+    ]
+
+
+async def test_migration_subscribes_chats_but_not_webhooks_to_claims(merge_harness: MergeHarness) -> None:
+    site, new = merge_harness, ["vulnerability.detected", "vulnerability.reopened"]
+    stored = {"chat": ("slack", new), "hook": ("webhook", new), "other": ("slack", ["asset.discovered"])}
+    add_integration = (
+        "INSERT INTO integrations (workspace_id, name, kind, config, filter) VALUES ($1, $2, $3, '{}', $4)"
+    )
+    for name, (kind, types) in stored.items():
+        await site.pool.execute(add_integration, site.workspace_id, name, kind, {"types": types})
+
+    await site.pool.execute(run_path(str(next(ROOT.glob("migrations/versions/*_add_evidence.py"))))["ALERTS"])
+
+    rows = await site.rows("SELECT name, filter -> 'types' FROM integrations WHERE workspace_id = $1")
+    assert dict(map(tuple, rows)) == {
+        "chat": [*new, "vulnerability.claimed"],
+        "hook": new,
+        "other": ["asset.discovered"],
+    }

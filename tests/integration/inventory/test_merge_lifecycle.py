@@ -194,8 +194,8 @@ OTHER = PORT | {"port": 22}
 FILTERED = ALL_PORTS | {"inconclusive": "8080"}
 SILENT = {"ports": "1-65535", "addresses": [], "unscanned": [ADDRESS]}
 PORT_SCANS: dict[str, tuple[list[object], dict[str, object], str]] = {
-    "closed": ([OTHER], {"coverage": ALL_PORTS}, "resolved"),
-    "filtered": ([OTHER], {"coverage": FILTERED}, "resolved"),
+    "closed": ([OTHER], {"coverage": ALL_PORTS}, "closed"),
+    "filtered": ([OTHER], {"coverage": FILTERED}, "closed"),
     "lossy": ([OTHER], {"coverage": FILTERED, "reason": JobReason.SILENT_PORTS}, "closed"),
     "nothing else answers": ([], {"coverage": ALL_PORTS}, "closed"),
     "silent host": ([], {"coverage": SILENT, "reachable": False, "reason": JobReason.UNREACHABLE}, "closed"),
@@ -219,8 +219,9 @@ async def test_port_scans_end_the_findings_of_a_port_that_they_miss(site: MergeH
     for minute in (1, 2):
         await scan(site, PORTS, *raws, minute=minute, **job)
     assert await open_entries(site) >= ALL_FINDINGS
-    for day in (7, 14):
-        await scan(site, PORTS, *raws, minute=day * 1_440, **job)
+    await scan(site, PORTS, *raws, minute=7 * 1_440, **job)
+    assert (await open_entries(site) >= ALL_FINDINGS) == (case not in ("closed", "filtered"))
+    await scan(site, PORTS, *raws, minute=14 * 1_440, **job)
 
     rows = await site.rows("SELECT check_id, status FROM vulnerabilities WHERE workspace_id = $1")
     assert dict(map(tuple, rows)) == {"dangling-cname": "open", **dict.fromkeys(ON_PORT, status)}

@@ -253,7 +253,9 @@ async def test_due_date_follows_the_severity_and_restarts_only_if_the_weakness_r
 
 
 @pytest.mark.slow
-async def test_moved_date_needs_a_reason_and_changes_no_figure(api: ApiHarness, company: Company) -> None:
+async def test_moved_date_needs_a_reason_and_counts_only_if_earlier(
+    api: ApiHarness, company: Company
+) -> None:
     await company.add_project("shop")
     names = ("moved", "cleared", "fixed", "kept")
     moved, cleared, fixed, kept = [
@@ -291,8 +293,8 @@ async def test_moved_date_needs_a_reason_and_changes_no_figure(api: ApiHarness, 
     assert (await triage(fixed, status="resolved", reason="Done")).is_success
 
     figures = (await http.get("/v1/progress", params={"project": "shop"})).json()["total"]
-    assert [figures[name] for name in ("overdue", "postponed", "fixed_late", "fixed_on_time")] == [4, 3, 1, 0]
-    assert await list_ids("overdue") == {moved, cleared, kept, unowned, lowered}
+    assert [figures[name] for name in ("overdue", "postponed", "fixed_late", "fixed_on_time")] == [5, 3, 1, 0]
+    assert await list_ids("overdue") == {moved, cleared, kept, unowned, lowered, early}
     assert await list_ids("postponed") == {moved, cleared, lowered}
     history = "SELECT comment FROM finding_activity WHERE finding_id = $1 AND changes ->> 'due_on' ^@ '2099'"
     assert await company.pool.fetchval(history, moved) == "Vendor"

@@ -202,7 +202,9 @@ class Proxy:
         target = self.target(site)
         target["known_findings"] = [known.replace(" /", f" {target['url']}")] if known else []
         records: Any
-        records, done = await run_job(webcheck.run_job, target, **options)
+        async with serve_dns({}) as names:  # The check of an unclaimed site looks up its name.
+            options.setdefault("resolver", names.address)
+            records, done = await run_job(webcheck.run_job, target, **options)
         # The cookie that a script sets has to be copied by hand.
         assert not await find_unproven(
             each for each in records if each["severity"] not in ("info", "low") and site != "script-cookie"

@@ -126,7 +126,9 @@ async def test_script_in_a_deleted_bucket_is_reported_or_listed(
 async def test_script_that_is_routed_to_a_deleted_bucket_is_reported() -> None:
     front = page('<title>Shop</title><script src="/static/a.js"></script>\n')
 
-    found, _ = await scan("unclaimed-bucket", {"/": front, "/static/a.js": NO_BUCKET})
+    async with serve_dns({}) as names:
+        replies = {"/": front, "/static/a.js": NO_BUCKET}
+        found, _ = await scan("unclaimed-bucket", replies, resolver=names.address)
 
     assert found == ["/static/a.js"]
 
