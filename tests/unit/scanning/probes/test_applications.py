@@ -16,7 +16,7 @@ from runlane.scanning.probes.page_redirects import find_page_redirect
 from runlane.scanning.probes.web import WebClient
 from runlane.scanning.tools.urls import parse_url
 from tests.support.ports import free_port
-from tests.support.scanner.probe_servers import page, run_job, serve_http
+from tests.support.scanner.probe_servers import page, run_job, serve_dns, serve_http
 from tests.support.scanner.reproduction import find_unproven
 from tests.support.servers.daemons import run_nsd
 from tests.support.servers.nginx import Nginx, run_nginx, write_files
