@@ -47,14 +47,7 @@ _HAS_SUCCEEDED_LATE: Final = f"""(
   OR EXISTS (SELECT FROM work_item_archive WHERE (workspace_id, item_id) = (j.workspace_id, j.work_item_id)
                AND attempts @? '$[*].succeeded_late_at ? (@ != null)' {AS_LOOKUP}))"""
 
-# Compaction deletes the completed jobs and keeps the skipped ones.
-_HAS_SKIPPED_ALL: Final = f"""EXISTS (SELECT FROM jobs j WHERE {_IN_STEP} {AS_LOOKUP})
-  AND NOT EXISTS (SELECT FROM jobs j WHERE {_IN_STEP} AND j.status <> '{JobStatus.SKIPPED}' {AS_LOOKUP})
-  AND NOT EXISTS (
-    SELECT FROM compacted_jobs
-    WHERE (workspace_id, run_id, step_id) = (s.workspace_id, coalesce(s.copied_from, s.run_id), s.step_id))"""
-
-# A scan step can have a million ended jobs, which are not counted.
+# A scan step can have a million ended jobs, which are not counted. Compaction deletes only completed ones.
 _STEPS: Final = f"""
 SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.settlement, s.warning,
   s.is_cancelling, s.is_partial, s.jobs_total, s.jobs_failed, s.copied_from IS NOT NULL AS is_copied,
@@ -77,7 +70,11 @@ SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.sett
   s.condition = '{Condition.UNDO}' AND EXISTS (
     SELECT FROM jobs j WHERE {_IN_STEP} AND j.is_premature AND {_IS_CURRENT} {AS_LOOKUP}) AS is_premature,
   CASE WHEN $has_all_jobs AND t.toolset <> '{WORKFLOW_TOOLSET}' AND s.status = '{StepStatus.COMPLETED}'
-    THEN {_HAS_SKIPPED_ALL} END AS has_skipped_all,
+    THEN EXISTS (SELECT FROM jobs j WHERE {_IN_STEP} {AS_LOOKUP})
+      AND NOT EXISTS (SELECT FROM jobs j WHERE {_IN_STEP} AND j.status <> '{JobStatus.SKIPPED}' {AS_LOOKUP})
+      AND NOT EXISTS (SELECT FROM compacted_jobs WHERE (workspace_id, run_id, step_id)
+                        = (s.workspace_id, (SELECT coalesce(s.copied_from, s.run_id)), s.step_id) {AS_LOOKUP})
+  END AS has_skipped_all,
   c.counts, CASE WHEN c.due_at > statement_timestamp() THEN c.due_at END AS due_at,
   CASE WHEN {_READS_JOBS} THEN (
     SELECT j.id FROM jobs j WHERE {_IN_STEP} AND {_IS_CURRENT} ORDER BY {BY_ATTENTION} LIMIT 1)

@@ -274,8 +274,8 @@ async def read_dns_answer(data: bytes) -> None:
 async def read_mail_policy(data: bytes) -> None:
     texts = [data.decode(errors="replace")]
     resolver: Any = SimpleNamespace(texts=AsyncMock(return_value=texts), records=AsyncMock(return_value=None))
-    orjson.dumps(await mail_policies.check_spf(resolver, "app.test", texts, is_needed=True))
-    orjson.dumps(await mail_policies.check_dmarc(resolver, "app.test"))
+    orjson.dumps(await mail_policies.check_spf(resolver, "app.test", texts, set(), is_needed=True))
+    orjson.dumps(await mail_policies.check_dmarc(resolver, "app.test", set()))
     orjson.dumps(list(mail_policies._find_key_faults(texts[0])))
 
 

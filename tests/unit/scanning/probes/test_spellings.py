@@ -148,7 +148,7 @@ async def test_query_gives_a_version_only_if_jquery_has_it(query: str, expected:
 async def test_subdomain_policy_of_a_registered_domain_counts(host: str) -> None:
     async with serve_dns({"_dmarc.example.test": {"TXT": ['"v=DMARC1; p=reject; sp=none"']}}) as names:
         resolver = Resolver(("127.0.0.1", int(names.address.partition(":")[2])))
-        results = await mail_policies.check_dmarc(resolver, host)
+        results = await mail_policies.check_dmarc(resolver, host, set())
 
     assert results["dmarc-not-enforced"]
 
