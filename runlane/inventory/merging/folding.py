@@ -46,7 +46,7 @@ class _Tree:
 
 
 _TREES: Final = f"""
-SELECT l.key, l.url, l.places FROM {of_host_sql("$1", "$2")} l, {finding_sql("l")} v
+SELECT l.key, l.url, l.places FROM {of_host_sql("$workspace_id", "$asset_id")} l, {finding_sql("l")} v
 WHERE l.places <> '{{}}' AND l.status = 'open' AND v.ended_at IS NULL ORDER BY l.url
 """
 
@@ -92,7 +92,7 @@ class Folding:
         job, top = check.job, str(record.url)
         if job.job_id not in self._trees:
             self._trees[job.job_id] = await query.fetch_all(
-                conn, _TREES, _Tree, job.workspace_id, check.asset_id
+                conn, _TREES, _Tree, workspace_id=job.workspace_id, asset_id=check.asset_id
             )
         places = set(self._listed[job.job_id])
         unanswered = tuple(inconclusive_urls(job.coverage))

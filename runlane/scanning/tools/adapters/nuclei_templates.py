@@ -48,7 +48,7 @@ _HARMLESS_FOLDERS: Final = (
 """The kinds of community template that a scan runs unless it is intrusive."""
 _ONLY_GET: Final = "protocol != 'http' || (body == '' && trim(http_method, '[GET]') == '')"
 """A condition on a template's requests. `http_method` is a list, which `trim` sees as `[GET POST]`."""
-_RAW_GET: Final = re.compile(r"\s*+(?:@.*+\n)*+GET .*+(?:\n[ \t]*+\S.*+)*+\s*+")
+_RAW_GET: Final = re.compile(r"\s*+(?>@.*+\n)*+GET .*+(?>\n[ \t]*+\S.*+)*+\s*+")
 """Annotations, the request line and headers, and no body."""
 _SERVICE_TAGS: Final = {
     "domain": "dns",

@@ -156,6 +156,7 @@ def recursive(resolver: str, tmp_path_factory: pytest.TempPathFactory) -> Iterat
     """Run Unbound, which fails for a zone without working servers instead of showing its delegation."""
     folder, port = tmp_path_factory.mktemp("unbound"), free_port(RECURSIVE)
     config = f"""server: interface: {RECURSIVE}@{port} username: "" chroot: "" pidfile: "" use-syslog: no
+        directory: ""
         do-ip6: no do-not-query-localhost: no module-config: iterator local-zone: test. nodefault
         access-control: 127.0.0.0/8 allow outgoing-interface: {RECURSIVE} tcp-upstream: yes
         stub-zone: name: corp.test stub-addr: {resolver.replace(":", "@")}
