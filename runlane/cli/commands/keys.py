@@ -109,6 +109,14 @@ def create_key(
     )
 
 
+def _load_settings_with_url() -> Settings:
+    """Load the settings. A local installation chooses its API's port, which only its profile records."""
+    settings = load_settings()
+    if not settings.api_url and (profile := read_profile(state_dir() / PROFILE_FILE)):
+        return settings.model_copy(update={"api_url": profile.api_url})
+    return settings
+
+
 def create_worker_invitation(workspace: str, body: Json) -> dict[str, Any]:
     """Invite a scan worker as the operator, with the request and response of the REST route."""
     from pydantic import ValidationError
@@ -124,7 +132,7 @@ def create_worker_invitation(workspace: str, body: Json) -> dict[str, Any]:
     except ValidationError as error:
         fields = field_errors(error, show_values=False)
         raise CommandError(describe_invalid(*fields.popitem()), ExitCode.USAGE) from None
-    settings = load_settings()
+    settings = _load_settings_with_url()
     pepper = check_pepper(settings.key_pepper.get_secret_value())
 
     async def operation(conn: Connection) -> WorkerInvitation:
@@ -307,9 +315,7 @@ def sign_in(
 
     They log in by opening it, and can set a new password. A member who has a second factor must enter a code.
     """
-    settings = load_settings()
-    if not settings.api_url and (profile := read_profile(state_dir() / PROFILE_FILE)):
-        settings = settings.model_copy(update={"api_url": profile.api_url})
+    settings = _load_settings_with_url()
     url = asyncio.run(
         create_sign_in_link(settings, workspace, member, group, reset_second_factor=reset_second_factor)
     )

@@ -136,7 +136,6 @@ class Stack:
             "RUNLANE_STATE_DIR": str(self.folder),
             "RUNLANE_KEY_PEPPER": self._state.secret("key_pepper"),
             "RUNLANE_SECRET_KEYS": self._state.secret("secret_key"),
-            "RUNLANE_API_PORT": str(self._state.port("api")),
             "RUNLANE_GATEWAY_PORT": str(self._state.port("gateway")),
         }
         values = defaults | {name: value for name, value in self._env.items() if name.startswith("RUNLANE_")}

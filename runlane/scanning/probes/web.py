@@ -133,7 +133,7 @@ def web_result(
     """
     if problem is None:
         return ProbeResult(reachable=reachable, coverage=coverage)
-    if problem.reason is JobReason.INCOMPLETE:
+    if problem.reason in (JobReason.INCOMPLETE, JobReason.TOO_SLOW):
         coverage = {**coverage, INTERRUPTED: True}
     return ProbeResult(
         error=problem.detail, reason=problem.reason, complete=False, reachable=reachable, coverage=coverage

@@ -223,7 +223,10 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
     has_unchecked_paths = any(
         rule.paths and check.id not in site.covered for check, rule in site.rules.items()
     )
-    if problem and problem.is_timeout and site.failures >= MAX_FAILURES and has_unchecked_paths:
+    has_waited = (
+        problem and problem.is_timeout and (site.is_reachable or problem.reason is JobReason.UNREACHABLE)
+    )
+    if problem and has_waited and site.failures >= MAX_FAILURES and has_unchecked_paths:
         problem = replace(problem, reason=JobReason.TOO_SLOW)
     elif problem and site.is_reachable and problem.reason in (JobReason.UNREACHABLE, JobReason.TLS_REJECTED):
         problem = replace(problem, reason=JobReason.INCOMPLETE)

@@ -95,7 +95,11 @@ async def test_adding_a_finding_again_erases_nothing(
     api: ApiHarness, caller: Caller, importer: Importer
 ) -> None:
     await api.add_target(caller, "acme.test")
-    first = FINDING | {"description": "Any token works.", "evidence": "token=1 worked", "cvss_score": 8.1}
+    first = FINDING | {
+        "description": "Any token works.",
+        "evidence": "The reset worked twice.",
+        "cvss_score": 8.1,
+    }
     for body in (
         first,
         first,
@@ -106,7 +110,7 @@ async def test_adding_a_finding_again_erases_nothing(
 
     [finding] = (await caller.http.get("/v1/findings")).json()["items"]
     assert [finding[name] for name in ("severity", "description", "cvss_score")] == ["low", "New.", 8.1]
-    assert await importer.rows("SELECT evidence FROM vulnerabilities") == {("token=1 worked",)}
+    assert await importer.rows("SELECT evidence FROM vulnerabilities") == {("The reset worked twice.",)}
     assert await importer.rows("SELECT comment FROM finding_activity") == {
         ("It was entered again.\nPrevious severity: high",),
         ("It was entered again.\nPrevious description: Any token works.",),
