@@ -89,7 +89,7 @@ _MATCHES: Final = {
            OR id IN (SELECT finding_id FROM place WHERE strpos(concat_ws(' ', value, address), $3) > 0))""",
 }
 _SEVERITIES: Final = "SELECT effective_severity, count(*) FROM finding WHERE is_open GROUP BY 1"
-_OVERDUE: Final = "SELECT id FROM finding WHERE is_open AND coalesce(project_due_on, due_on) < current_date"
+_OVERDUE: Final = "SELECT id FROM finding WHERE is_open AND least(project_due_on, due_on) < current_date"
 _STANDINGS: Final = """
 SELECT CASE WHEN id IN (SELECT finding_id FROM place JOIN project_assets USING (asset_id))
             THEN 'Team' ELSE 'No project' END, count(*)
