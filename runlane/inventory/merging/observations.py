@@ -31,7 +31,14 @@ from uuid import UUID
 from runlane.bridge.events import Envelope
 from runlane.core.addresses import parse_address
 from runlane.core.errors import Defect
-from runlane.core.hosts import MalformedHost, is_service_name, is_under, normalize_host, normalize_name
+from runlane.core.hosts import (
+    MAX_NAME_LENGTH,
+    MalformedHost,
+    is_service_name,
+    is_under,
+    normalize_host,
+    normalize_name,
+)
 from runlane.inventory.merging.mentions import Doubt, Lead, OriginKind, find_leads
 from runlane.scanning.tools import Record
 from runlane.scanning.tools.outcomes import JobReason
@@ -128,6 +135,8 @@ class MergeSummary:
     """Whether the job's host names more related domains than may wait for a decision."""
     invalid_names: tuple[str, ...] = ()
     """The subdomains in the job's certificates and links that cannot be scanned, in order."""
+    outside_hosts: Mapping[str, int] = field(default_factory=dict)
+    """The findings, sites and ports among `outside`, counted by their host."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +179,7 @@ class MergeTracker:
     _duplicate: Counter[UUID] = field(default_factory=Counter)
     _new: Counter[UUID] = field(default_factory=Counter)
     _outside: Counter[UUID] = field(default_factory=Counter)
+    _outside_hosts: dict[UUID, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
     _with_omitted_names: set[UUID] = field(default_factory=set)
     _invalid_names: dict[UUID, set[str]] = field(default_factory=lambda: defaultdict(set))
     _deferred: list[asyncio.Task[None]] = field(default_factory=list)
@@ -222,9 +232,14 @@ class MergeTracker:
     def count_new(self, job: MergeJob) -> None:
         self._new[job.job_id] += 1
 
-    def count_outside(self, job: MergeJob, count: int = 1) -> None:
-        """Count records that were skipped because they are not about the job's target or asset."""
+    def count_outside(self, job: MergeJob, count: int = 1, *, host: str | None = None) -> None:
+        """Count records that were skipped because they are not about the job's target or asset.
+
+        Pass their `host` if their loss may hide a finding.
+        """
         self._outside[job.job_id] += count
+        if host:
+            self._outside_hosts[job.job_id][host] += count
 
     async def add_events(self, events: Sequence[Envelope]) -> None:
         self.events += events
@@ -262,6 +277,7 @@ class MergeTracker:
                 has_omitted_names=job.job_id in self._with_omitted_names,
                 has_omitted_domains=job.job_id in self.with_omitted_domains,
                 invalid_names=tuple(sorted(self._invalid_names[job.job_id])),
+                outside_hosts=dict(self._outside_hosts[job.job_id]),
             )
         return summaries
 
@@ -468,6 +484,9 @@ class CheckCoverage:
     witness: Mapping[str, str] = field(default_factory=dict)
     """Descriptions that identify the application. A key that is a path applies to the findings below it, and
     a `finding_key` to that finding."""
+    references: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """The names that the records, script tags or routes of an earlier finding now refer to, by `CHECK` or
+    `CHECK URL`."""
 
     def profile_key(self, tool_id: str) -> bytes | None:
         """Return a hash that is equal for two vulnerability scans if they ran the same set of checks.
@@ -488,6 +507,7 @@ def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
     try:
         fields = Fields.from_raw(dict(coverage))
         witness = Fields.from_raw(coverage.get("witness", {}))
+        references = Fields.from_raw(coverage.get("references", {}))
         selection = (
             _read_check_ids(fields, "checks"),
             fields.excerpt("profile", 16_384),
@@ -496,6 +516,7 @@ def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
             _read_check_ids(fields, "ruled_out"),
             _read_check_ids(fields, "verified", 4_000),
             {name: witness.text(name, 1_000) for name in witness.values},
+            {name: references.texts(name, MAX_NAME_LENGTH, MAX_CHECKS) for name in references.values},
         )
         if coverage.get("url") is None:
             port = fields.integer_or_none("port", 1, 65_535)

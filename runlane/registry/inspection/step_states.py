@@ -47,7 +47,7 @@ _HAS_SUCCEEDED_LATE: Final = f"""(
   OR EXISTS (SELECT FROM work_item_archive WHERE (workspace_id, item_id) = (j.workspace_id, j.work_item_id)
                AND attempts @? '$[*].succeeded_late_at ? (@ != null)' {AS_LOOKUP}))"""
 
-# A scan step can have a million ended jobs, which are not counted.
+# A scan step can have a million ended jobs, which are not counted. Compaction deletes only completed ones.
 _STEPS: Final = f"""
 SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.settlement, s.warning,
   s.is_cancelling, s.is_partial, s.jobs_total, s.jobs_failed, s.copied_from IS NOT NULL AS is_copied,
@@ -69,6 +69,12 @@ SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.sett
       AND {_IS_CURRENT} {AS_LOOKUP}) AS has_late_success,
   s.condition = '{Condition.UNDO}' AND EXISTS (
     SELECT FROM jobs j WHERE {_IN_STEP} AND j.is_premature AND {_IS_CURRENT} {AS_LOOKUP}) AS is_premature,
+  CASE WHEN $has_all_jobs AND t.toolset <> '{WORKFLOW_TOOLSET}' AND s.status = '{StepStatus.COMPLETED}'
+    THEN EXISTS (SELECT FROM jobs j WHERE {_IN_STEP} {AS_LOOKUP})
+      AND NOT EXISTS (SELECT FROM jobs j WHERE {_IN_STEP} AND j.status <> '{JobStatus.SKIPPED}' {AS_LOOKUP})
+      AND NOT EXISTS (SELECT FROM compacted_jobs WHERE (workspace_id, run_id, step_id)
+                        = (s.workspace_id, (SELECT coalesce(s.copied_from, s.run_id)), s.step_id) {AS_LOOKUP})
+  END AS has_skipped_all,
   c.counts, CASE WHEN c.due_at > statement_timestamp() THEN c.due_at END AS due_at,
   CASE WHEN {_READS_JOBS} THEN (
     SELECT j.id FROM jobs j WHERE {_IN_STEP} AND {_IS_CURRENT} ORDER BY {BY_ATTENTION} LIMIT 1)
@@ -178,6 +184,8 @@ async def load_run_states(
 def _build_step(row: Record, job: JobState | None) -> StepState:
     counts = {JobStatus(status): count for status, count in (row["counts"] or {}).items()}
     total = row["jobs_total"] if row["is_scan"] or not counts else sum(counts.values())
+    if row["has_skipped_all"]:
+        counts[JobStatus.SKIPPED] = total
     if row["jobs_failed"]:
         counts.setdefault(JobStatus.FAILED, row["jobs_failed"])
     is_idle_scan = row["is_scan"] and counts.keys() == {JobStatus.PENDING}

@@ -202,6 +202,8 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
         "verified": sorted(site.verified),
         "witness": {redact_urls(name): text for name, text in witness.items()},
     }
+    if site.references:
+        coverage["references"] = site.references
     if moved_to := site.witnesses["/"].moved_to:
         coverage["moved_to"] = f"{moved_to.host}:{moved_to.port}"
     if survey.libraries is not None:
@@ -218,7 +220,15 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
     if site.is_interrupted:
         coverage[INTERRUPTED] = True
     problem = site.problem
-    if problem and site.is_reachable and problem.reason in (JobReason.UNREACHABLE, JobReason.TLS_REJECTED):
+    has_unchecked_paths = any(
+        rule.paths and check.id not in site.covered for check, rule in site.rules.items()
+    )
+    has_waited = (
+        problem and problem.is_timeout and (site.is_reachable or problem.reason is JobReason.UNREACHABLE)
+    )
+    if problem and has_waited and site.failures >= MAX_FAILURES and has_unchecked_paths:
+        problem = replace(problem, reason=JobReason.TOO_SLOW)
+    elif problem and site.is_reachable and problem.reason in (JobReason.UNREACHABLE, JobReason.TLS_REJECTED):
         problem = replace(problem, reason=JobReason.INCOMPLETE)
     # The coverage is accurate despite any problem, provided that the job lists every earlier finding.
     is_complete = bool(site.covered)
@@ -614,18 +624,21 @@ async def _check_paths(site: Site, survey: _Survey, mounts: Sequence[str]) -> se
                     cause = str(error) or "got no usable answer"
                     site.job.omissions.add(f"{check.id} {cause}. Check it by hand.", url)
                     continue
-                await _record(site, check, url, found)
+                fields = survey.page_checks.describe_finding(url) if rule.detector == "scripts" else {}
+                await _record(site, check, url, found, **fields)
+        if earlier and rule.detector == "scripts":
+            site.references[check.id] = survey.page_checks.list_owned_hosts()
         site.covered.add(check.id)
         unsettled.update(text for url, text in earlier.items() if (check, url) not in site.results)
     return unsettled
 
 
-async def _record(site: Site, check: Check, url: Url, found: Found | None) -> None:
+async def _record(site: Site, check: Check, url: Url, found: Found | None, **fields: object) -> None:
     if found:
         evidence, parts = found
         sent = (each for each in parts if isinstance(each, Proof) or each.request)
         proof = combine(each if isinstance(each, Proof) else prove_http(check, each) for each in sent)
-        await site.record(check, url, evidence, proof)
+        await site.record(check, url, evidence, proof, **fields)
     site.results.setdefault((check, url), False)
 
 

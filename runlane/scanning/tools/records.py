@@ -14,7 +14,7 @@ from enum import StrEnum
 from typing import Any, Final
 from urllib.parse import quote
 
-from runlane.core.hosts import MalformedHost, normalize_host, normalize_name
+from runlane.core.hosts import MAX_NAME_LENGTH, MalformedHost, normalize_host, normalize_name
 from runlane.core.json_values import JsonValue, clean_text, sanitize_json
 from runlane.core.severities import RecordSeverity
 from runlane.scanning.tools.finding_identity import MAX_CONTENTS, identify_path
@@ -49,7 +49,7 @@ _MAX_HEADER_NAME: Final = 200
 _MAX_HEADER_VALUE: Final = 4_000
 
 _SHA256: Final = re.compile(r"[0-9a-f]{64}")
-_CHECK: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,199}")
+CHECK_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,199}")
 _CWE: Final = re.compile(r"CWE-[0-9]{1,6}")
 _CVE: Final = re.compile(r"CVE-[0-9]{4}-[0-9]{1,19}")
 _URL_PARTS: Final = re.compile(r"([^/]*//)(?:[^/?#]*@)?([^/?#]*)(.*)", re.DOTALL)
@@ -79,6 +79,10 @@ class MalformedRecord(ValueError):
     def __init__(self, reason: str) -> None:
         self.reason = clean_text(reason)[:MAX_REASON_LENGTH]
         super().__init__(self.reason)
+
+
+class SkippedRecord(MalformedRecord):
+    """A record that was understood, and holds nothing to store, such as a closed port."""
 
 
 def describe_rejection(error: Exception) -> str:
@@ -556,6 +560,8 @@ class FindingRecord:
     """Digests of an exposed file's name and secrets. One that is new ends the finding's dismissal."""
     verdict: str | None = None
     """`possible` if the match is only a hint."""
+    claimable: tuple[str, ...] = ()
+    """The names or addresses through which anyone could take over. The fix is to stop referring to them."""
 
 
 def parse_finding_record(raw: object) -> FindingRecord:
@@ -567,7 +573,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
     """
     fields = Fields.from_raw(raw)
     check = fields.text("check", 200)
-    if not _CHECK.fullmatch(check):
+    if not CHECK_ID.fullmatch(check):
         raise MalformedRecord(
             "Field 'check' must be an ID of letters, digits and the characters . _ : - that starts with a "
             f"letter or digit, not {check!r:.60}."
@@ -610,6 +616,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
         verdict="possible" if is_possible else None,
         etag=fields.excerpt("etag", 200),
         contents=fields.texts("contents", 100, MAX_CONTENTS),
+        claimable=fields.texts("claimable", MAX_NAME_LENGTH, 100),
     )
 
 

@@ -8,7 +8,8 @@ Source: Linear GraphQL API.
 
 import re
 from collections.abc import AsyncGenerator, Mapping
-from datetime import datetime
+from dataclasses import replace
+from datetime import datetime, timedelta
 from hashlib import sha256
 from typing import Final
 from uuid import UUID
@@ -16,14 +17,13 @@ from uuid import UUID
 from httpx2 import AsyncClient
 from pydantic import AliasPath, AwareDatetime, BaseModel, Field, JsonValue, ValidationError
 
-from runlane.alerts.integrations.model import Ticket
+from runlane.alerts.integrations.model import Ticket, UnfixedReason
 from runlane.alerts.integrations.transports.config import BaseUrl, Credential, TransportConfig
 from runlane.alerts.integrations.transports.http_requests import OutboundResponse
 from runlane.alerts.integrations.transports.tickets import (
     PAGE_SIZE,
     TicketContent,
     TrackerClient,
-    TrackerError,
     clean_url,
     parse_response,
 )
@@ -31,7 +31,12 @@ from runlane.alerts.integrations.transports.transport import SendResult
 from runlane.clients.egress_policy import DeliveryRejected
 
 API_URL: Final = "https://api.linear.app/graphql"
-CLOSED_STATES: Final = ("completed", "canceled")
+CLOSED_STATES: Final = {
+    "completed": None,
+    "canceled": UnfixedReason.NOT_PLANNED,
+    "duplicate": UnfixedReason.DUPLICATE,
+}
+"""The types of the workflow states that close an issue."""
 
 _STATUS: Final = {
     "RATELIMITED": 429,
@@ -42,8 +47,11 @@ _STATUS: Final = {
 """The HTTP equivalents of Linear's error codes, most of which arrive with status 200 or 400."""
 
 _OTHER_ERROR: Final = 400
+_SAME_CLOSURE: Final = timedelta(minutes=1)
 
-_FIELDS: Final = "id url description state { type } createdAt updatedAt completedAt canceledAt"
+_FIELDS: Final = (
+    "id url description state { type } trashed createdAt updatedAt completedAt canceledAt autoClosedAt"
+)
 _SEARCH: Final = f"""
 query($filter: IssueFilter!, $after: String) {{
   issues(filter: $filter, first: {PAGE_SIZE}, after: $after, includeArchived: true) {{
@@ -58,7 +66,7 @@ _COMMENTS: Final = "query($id: ID!) { comments(filter: {id: {eq: $id}}) { nodes 
 _COMMENT: Final = "mutation($input: CommentCreateInput!) { commentCreate(input: $input) { success } }"
 _STATES: Final = """
 query($team: ID!, $type: String!) {
-  workflowStates(filter: {team: {id: {eq: $team}}, type: {eq: $type}}) { nodes { id } }
+  workflowStates(filter: {team: {id: {eq: $team}}, type: {eq: $type}}) { nodes { id position } }
 }
 """
 _MOVE: Final = """
@@ -80,10 +88,13 @@ class _Issue(BaseModel):
     url: str
     description: str | None = None
     state: str = Field(validation_alias=AliasPath("state", "type"))
+    trashed: bool | None = None
+    """Whether it was deleted. Linear then archives it, so that searches which include the archive find it."""
     created_at: AwareDatetime = Field(alias="createdAt")
     updated_at: AwareDatetime = Field(alias="updatedAt")
     completed_at: AwareDatetime | None = Field(None, alias="completedAt")
     canceled_at: AwareDatetime | None = Field(None, alias="canceledAt")
+    auto_closed_at: AwareDatetime | None = Field(None, alias="autoClosedAt")
 
 
 class _Id(BaseModel):
@@ -104,8 +115,12 @@ class _Comments(BaseModel):
     nodes: list[_Id] = Field(validation_alias=AliasPath("data", "comments", "nodes"))
 
 
+class _State(_Id):
+    position: float
+
+
 class _States(BaseModel):
-    nodes: list[_Id] = Field(validation_alias=AliasPath("data", "workflowStates", "nodes"))
+    nodes: list[_State] = Field(validation_alias=AliasPath("data", "workflowStates", "nodes"))
 
 
 class _Reply(BaseModel):
@@ -126,10 +141,8 @@ class LinearTracker:
     def __init__(
         self, client: AsyncClient, at: datetime, config: LinearConfig, secrets: LinearSecrets
     ) -> None:
-        self._client = TrackerClient(
-            client, at, {"Authorization": secrets.token}, (secrets.token,), _to_result
-        )
-        self._at = at
+        headers = {"Authorization": secrets.token}
+        self._client = TrackerClient(client, at, headers, (secrets.token,), _to_result, _has_errors)
         self._config = config
 
     async def get(self, key: str) -> Ticket | None:
@@ -138,16 +151,22 @@ class LinearTracker:
             page = await self._search({"number": {"eq": int(named[2])}, "team": {"key": {"eq": named[1]}}})
         else:
             page = await self._search({"id": {"eq": key}})
-        return _ticket(page.nodes[0]) if page.nodes else None
+        return next((_ticket(issue) for issue in page.nodes if not issue.trashed), None)
 
     async def find(self, finding: TicketContent, attempted_at: datetime | None) -> Ticket | None:
         return await self.get(self._id(finding.marker))
 
     async def list_changed(self, since: datetime) -> AsyncGenerator[list[Ticket]]:
+        # A search in a team that the key cannot see finds nothing. Every team has a completed state.
+        if not await self._list_states("completed"):
+            raise DeliveryRejected(
+                f"The API key cannot see the Linear team {self._config.team_id}. Check the team's ID and the "
+                "key's access."
+            )
         cursor = None
         while True:
             page = await self._search({"updatedAt": {"gte": since.isoformat()}}, cursor)
-            yield [_ticket(issue) for issue in page.nodes]
+            yield [_ticket(issue) for issue in page.nodes if not issue.trashed]
             if not page.has_next:
                 return
             cursor = page.cursor
@@ -176,14 +195,17 @@ class LinearTracker:
 
     async def move(self, ticket: Ticket, *, is_done: bool) -> None:
         state_type = "completed" if is_done else "unstarted"
-        variables = {"team": str(self._config.team_id), "type": state_type}
-        states = (await self._execute(_STATES, variables, _States)).nodes
-        if not states:
+        if not (states := await self._list_states(state_type)):
             raise DeliveryRejected(
                 f"The Linear team has no workflow state of type '{state_type}'. Add such a state in the "
                 "team's settings in Linear."
             )
-        await self._execute(_MOVE, {"id": ticket.key, "state": states[0].id}, _Reply)
+        first = min(states, key=lambda state: state.position)
+        await self._execute(_MOVE, {"id": ticket.key, "state": first.id}, _Reply)
+
+    async def _list_states(self, state_type: str) -> list[_State]:
+        variables = {"team": str(self._config.team_id), "type": state_type}
+        return (await self._execute(_STATES, variables, _States)).nodes
 
     async def _execute[ModelT: BaseModel](
         self, query: str, variables: Mapping[str, object], model: type[ModelT]
@@ -191,8 +213,6 @@ class LinearTracker:
         response = await self._client.request(
             "POST", self._config.api_url, {"query": query.strip(), "variables": variables}
         )
-        if _errors(response):
-            raise TrackerError(_to_result(response, self._at))
         return parse_response(model, response.body)
 
     def _id(self, marker: str) -> str:
@@ -207,9 +227,14 @@ class LinearTracker:
 
 def _ticket(issue: _Issue) -> Ticket:
     url = re.sub(r"(/issue/[A-Z0-9_]+-[0-9]+)/.*", r"\1", issue.url)  # The rest changes with the title.
-    ended_at = issue.completed_at or issue.canceled_at or issue.created_at
-    closed_at = ended_at if issue.state in CLOSED_STATES else None
-    return Ticket(str(issue.id), clean_url(url), issue.updated_at, closed_at, issue.description or "")
+    ticket = Ticket(str(issue.id), clean_url(url), issue.updated_at, None, issue.description or "")
+    if issue.state not in CLOSED_STATES:
+        return ticket
+    closed_at = issue.completed_at or issue.canceled_at or issue.created_at
+    # A person may have reopened and completed the issue since Linear closed it.
+    is_automatic = issue.auto_closed_at is not None and closed_at <= issue.auto_closed_at + _SAME_CLOSURE
+    reason = UnfixedReason.INACTIVE if is_automatic else CLOSED_STATES[issue.state]
+    return replace(ticket, closed_at=closed_at, unfixed_reason=reason)
 
 
 def _errors(response: OutboundResponse) -> list[_Error]:
@@ -217,6 +242,10 @@ def _errors(response: OutboundResponse) -> list[_Error]:
         return _Errors.model_validate_json(response.body).errors
     except ValidationError:
         return []
+
+
+def _has_errors(response: OutboundResponse) -> bool:
+    return bool(_errors(response))
 
 
 def _to_result(response: OutboundResponse, at: datetime) -> SendResult:

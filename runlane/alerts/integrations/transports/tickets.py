@@ -19,6 +19,7 @@ from httpx2 import AsyncClient
 from pydantic import BaseModel, ValidationError
 
 from runlane.alerts.integrations.model import (
+    CLAIMED,
     CLEARED,
     TEST_EVENT,
     TRIAGED,
@@ -72,7 +73,7 @@ _OK: Final = 200
 _MISSING: Final = (301, 404, 410)
 """The statuses of a ticket that was moved or deleted."""
 _CREATING: Final = (DETECTED, REOPENED, TICKET_REQUESTED)
-_COMMENTED: Final = (REOPENED, CLOSED, CLEARED, TRIAGED, TICKET_RETESTED)
+_COMMENTED: Final = (REOPENED, CLAIMED, CLOSED, CLEARED, TRIAGED, TICKET_RETESTED)
 _NON_MARKER_CHARACTER: Final = re.compile(r"[^A-Za-z0-9-]")
 
 
@@ -111,7 +112,10 @@ class Tracker(Protocol):
         """Return the ticket that has the finding's marker. `attempted_at` is as in `KnownTicket`."""
 
     def list_changed(self, since: datetime) -> AsyncGenerator[list[Ticket]]:
-        """Yield one or more pages with all tickets that have changed since a time, including others'."""
+        """Yield one or more pages with all tickets that have changed since a time, including others'.
+
+        It fails if the credential cannot see the repository, project or team.
+        """
 
     async def open(self, finding: TicketContent) -> Ticket:
         """Create the finding's ticket."""
@@ -146,6 +150,8 @@ class TrackerClient:
     headers: Mapping[str, str] = field(repr=False)
     sensitive: tuple[str, ...] = field(repr=False)
     to_result: Callable[[OutboundResponse, datetime], SendResult] = OutboundResponse.to_result
+    is_error: Callable[[OutboundResponse], bool] = lambda _: False
+    """Whether a response with a successful status reports an error."""
 
     async def fetch[ModelT: BaseModel](
         self, method: str, url: str, body: object, model: type[ModelT]
@@ -172,7 +178,7 @@ class TrackerClient:
         content = b"" if body is None else orjson.dumps(body)
         request = OutboundRequest(method, url, headers, content, self.sensitive, MAX_TRACKER_RESPONSE_BYTES)
         response = await send_request(self.client, request)
-        if not response.is_success:
+        if not response.is_success or self.is_error(response):
             raise TrackerError(self.to_result(response, self.at))
         return response
 

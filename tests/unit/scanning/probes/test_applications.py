@@ -16,7 +16,7 @@ from runlane.scanning.probes.page_redirects import find_page_redirect
 from runlane.scanning.probes.web import WebClient
 from runlane.scanning.tools.urls import parse_url
 from tests.support.ports import free_port
-from tests.support.scanner.probe_servers import page, run_job, serve_http
+from tests.support.scanner.probe_servers import page, run_job, serve_dns, serve_http
 from tests.support.scanner.reproduction import find_unproven
 from tests.support.servers.daemons import run_nsd
 from tests.support.servers.nginx import Nginx, run_nginx, write_files
@@ -202,7 +202,9 @@ class Proxy:
         target = self.target(site)
         target["known_findings"] = [known.replace(" /", f" {target['url']}")] if known else []
         records: Any
-        records, done = await run_job(webcheck.run_job, target, **options)
+        async with serve_dns({}) as names:  # The check of an unclaimed site looks up its name.
+            options.setdefault("resolver", names.address)
+            records, done = await run_job(webcheck.run_job, target, **options)
         # The cookie that a script sets has to be copied by hand.
         assert not await find_unproven(
             each for each in records if each["severity"] not in ("info", "low") and site != "script-cookie"

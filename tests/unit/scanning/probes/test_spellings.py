@@ -126,7 +126,9 @@ async def test_script_in_a_deleted_bucket_is_reported_or_listed(
 async def test_script_that_is_routed_to_a_deleted_bucket_is_reported() -> None:
     front = page('<title>Shop</title><script src="/static/a.js"></script>\n')
 
-    found, _ = await scan("unclaimed-bucket", {"/": front, "/static/a.js": NO_BUCKET})
+    async with serve_dns({}) as names:
+        replies = {"/": front, "/static/a.js": NO_BUCKET}
+        found, _ = await scan("unclaimed-bucket", replies, resolver=names.address)
 
     assert found == ["/static/a.js"]
 
@@ -146,7 +148,7 @@ async def test_query_gives_a_version_only_if_jquery_has_it(query: str, expected:
 async def test_subdomain_policy_of_a_registered_domain_counts(host: str) -> None:
     async with serve_dns({"_dmarc.example.test": {"TXT": ['"v=DMARC1; p=reject; sp=none"']}}) as names:
         resolver = Resolver(("127.0.0.1", int(names.address.partition(":")[2])))
-        results = await mail_policies.check_dmarc(resolver, host)
+        results = await mail_policies.check_dmarc(resolver, host, set())
 
     assert results["dmarc-not-enforced"]
 
