@@ -3,7 +3,7 @@
 from migrations.sql import execute
 
 revision = "waiting_requests"
-down_revision = "former_coverage"
+down_revision = "earlier_deadlines"
 
 # The functions are SECURITY DEFINER because workers end items, but must not learn the channel's name.
 # 200 IDs stay below the limit of 8,000 bytes for a payload.
