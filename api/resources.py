@@ -153,10 +153,10 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         schema = MigrationCheck(pool)
         temporal = await connect_temporal(settings.temporal, lazy=True)
         control = ControlHub(pool)
-        stack.push_async_callback(control.close)
         waits = WaitHub()
         listener = asyncio.create_task(_listen_when_migrated(schema, listeners, control, waits))
         stack.push_async_callback(asyncio.wait, [listener])
+        stack.push_async_callback(control.close)  # Before that wait, in which it would disconnect workers.
         stack.callback(listener.cancel)
         tails = TailHub(pool, listeners)
         stack.push_async_callback(tails.close)

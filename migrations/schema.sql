@@ -5354,7 +5354,7 @@ CREATE FUNCTION runlane_notify_ended_items() RETURNS trigger
     SET search_path TO 'pg_catalog', 'public', 'pg_temp'
     AS $$
 DECLARE
-  ids uuid[] := ARRAY(SELECT id FROM changed WHERE ended_at >= transaction_timestamp());
+  ids uuid[] := ARRAY(SELECT id FROM changed WHERE ended_at >= statement_timestamp());
 BEGIN
   FOR n IN 1..cardinality(ids) BY 200 LOOP
     PERFORM pg_notify('runlane_waits_' || secret, array_to_string(ids[n:n + 199], ' '))

@@ -5,19 +5,21 @@ from dataclasses import dataclass
 from typing import Final, Literal
 from uuid import UUID
 
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.registry.lifecycle.states import StepStatus
 
 # A run and the next one of its chain change places in one transaction. Index: job_histories_open_chain.
 _OPEN_RUN: Final = f"""
-SELECT r.id, (SELECT status FROM run_steps WHERE run_id = r.id AND step_id = $3) AS step_status
-FROM {lookup_sql("job_histories", "id = $2", "workspace_id, id, chain_id, closed_at")} h, LATERAL (
+SELECT r.id, (SELECT status FROM run_steps WHERE run_id = r.id AND step_id = $step_id) AS step_status
+FROM {lookup_sql("job_histories", "id = $run_id", "workspace_id, id, chain_id, closed_at")} h, LATERAL (
   SELECT h.id WHERE h.closed_at IS NULL
   UNION ALL
   (SELECT id FROM job_histories
-   WHERE $4 AND h.closed_at IS NOT NULL AND chain_id = h.chain_id AND closed_at IS NULL {AS_LOOKUP})) r
-WHERE h.workspace_id = $1
+   WHERE $follows_chain AND h.closed_at IS NOT NULL AND chain_id = h.chain_id AND closed_at IS NULL
+   {AS_LOOKUP})) r
+WHERE h.workspace_id = $workspace_id
 """
 
 _TOO_EARLY: Final = {"started": (StepStatus.WAITING,), "ended": (StepStatus.WAITING, StepStatus.RUNNING)}
@@ -35,7 +37,14 @@ class RunGoal:
 
 async def find_awaited_run(conn: Connection, workspace_id: UUID, goal: RunGoal) -> UUID | None:
     """Return the open run that has yet to reach the goal, or None. An unknown run or step is not awaited."""
-    row = await conn.fetchrow(_OPEN_RUN, workspace_id, goal.run_id, goal.step_id, goal.follows_chain)
+    row = await query.fetch_record(
+        conn,
+        _OPEN_RUN,
+        workspace_id=workspace_id,
+        run_id=goal.run_id,
+        step_id=goal.step_id,
+        follows_chain=goal.follows_chain,
+    )
     if row is None or (goal.step_id and row["step_status"] not in _TOO_EARLY[goal.until]):
         return None
     run_id: UUID = row["id"]
