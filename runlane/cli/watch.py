@@ -132,7 +132,7 @@ class _LinePrinter:
         for step in get_field(state, "steps", list[Json]):
             completed, total = _progress(step)
             has_ended = step["status"] not in (StepStatus.WAITING, StepStatus.RUNNING)
-            if step["status"] == StepStatus.SKIPPED:
+            if _get_status(step) == StepStatus.SKIPPED:
                 skipped.append(str(step["step_id"]))
             elif (total and (has_ended or is_due)) or (has_ended and step["status"] != StepStatus.COMPLETED):
                 text = _get_sentence(step) or f"{step['status']} {completed}/{total}"
@@ -158,7 +158,7 @@ def render(state: Json) -> Group:
         completed, total = _progress(step)
         jobs = get_field(step, "jobs", dict[str, int])
         failed = jobs.get(JobStatus.FAILED, 0)
-        step_status = str(step["status"])
+        step_status = _get_status(step)
         style = _STYLES.get(step_status, "dim")
         counts = Text.assemble(
             f"{completed}/{total}  ",
@@ -172,6 +172,11 @@ def render(state: Json) -> Group:
             Text(_get_sentence(step)) or counts,
         )
     return Group(head, table)
+
+
+def _get_status(step: Json) -> str:
+    """A step that has skipped all its jobs is completed, but has done nothing."""
+    return str(StepStatus.SKIPPED if step.get("display_status") == StepStatus.SKIPPED else step["status"])
 
 
 def _get_sentence(step: Json) -> str:

@@ -193,3 +193,14 @@ def test_watch_follows_a_chain_to_the_outcome_of_its_last_run() -> None:
     api = ScriptedApi(_state("completed") | {"next_id": "next"}, _state("failed"))
 
     assert watch_run(api, "first", timeout_s=None, is_json=True) is ExitCode.RUN_FAILED
+
+
+@pytest.mark.parametrize(
+    ("shown", "line"), [("skipped", "skipped: ports"), ("completed", "ports: completed 60/60")]
+)
+def test_step_that_skipped_every_job_is_not_called_completed(capsys, shown, line):
+    step = {"step_id": "ports", "status": "completed", "display_status": shown, "jobs": {shown: 60}}
+
+    watch_run(ScriptedApi(_state("completed") | {"steps": [step]}), "id", timeout_s=None, is_json=False)
+
+    assert capsys.readouterr().err.splitlines()[0] == line
