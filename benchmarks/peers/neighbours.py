@@ -11,16 +11,19 @@ from typing import Final
 
 from benchmarks.cost import vacuum
 from benchmarks.installation import announce
-from benchmarks.peers import waiting_app
 from benchmarks.peers.application_worker import ApplicationWorker, replace_worker
 from benchmarks.peers.contenders import Registry
 from benchmarks.peers.model import NeighbourResults
-from benchmarks.peers.queues.steady_loads import QUICK_STEPS
-from benchmarks.peers.waiting_app import MORE_WORKFLOWS_VARIABLE, RELEASE_VARIABLE, THROTTLED_VARIABLE
+from benchmarks.peers.queues.steady_loads import (
+    MORE_WORKFLOWS_VARIABLE,
+    QUICK_STEPS,
+    RELEASE_VARIABLE,
+    THROTTLED_VARIABLE,
+)
 from benchmarks.publishing import Document, describe_origin, markdown_table
 from benchmarks.waiting import repeat, wait_until
 from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
-from runlane_sdk import Client
+from runlane_sdk import Client, RunHandle
 
 RUNS: Final = 40
 """Of `QUICK_STEPS` steps each, one after another."""
@@ -62,7 +65,7 @@ async def measure(runlane: Registry, rounds: int, scale: float, results: Neighbo
         cost = await worker.measure(elements, partial(worker.execute, "fan_out", elements))
         announce(f"A fan-out: {cost.line()}")
         results.element_ms = cost.cpu_ms_per_job
-        delays = await asyncio.gather(*(_time_result(runlane, n) for n in range(RESULTS)))
+        delays = await asyncio.gather(*(_time_result(worker, n) for n in range(RESULTS)))
         results.result_delay_ms = median(delays)
 
 
@@ -96,12 +99,13 @@ async def _block(runlane: Registry, tasks: int, keys: int) -> None:
     await wait_until(lambda: runlane.pool.fetchval(_HAVE_RUN, keys))
 
 
-async def _time_result(runlane: Registry, number: int) -> float:
+async def _time_result(worker: ApplicationWorker, number: int) -> float:
     """Return the milliseconds from the end of a run of 3 s until the SDK returns its result."""
     await asyncio.sleep(number / 3)
+    runlane = worker.runlane
     profile = runlane.platform.profile
     with Client(profile.api_url, profile.api_key) as client:
-        run = await waiting_app.child.astart(waiting_app.Size(), client=client)
+        run = RunHandle(await worker.start_run("child"), client, "child")
         await run.aresult("only", 60)
         returned_at = time.time()
     return float(1000 * (returned_at - (await runlane.pool.fetchval(_ENDED_AT, run.id)).timestamp()))

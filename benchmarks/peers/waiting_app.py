@@ -9,15 +9,20 @@ from typing import Any, Final
 from pydantic import BaseModel
 
 from benchmarks.peers.queues import task_log
-from benchmarks.peers.queues.steady_loads import CHILDREN_AT_ONCE, LONG_WAIT_S, QUICK_STEPS, WAIT_S
+from benchmarks.peers.queues.steady_loads import (
+    CHILDREN_AT_ONCE,
+    LONG_WAIT_S,
+    MORE_WORKFLOWS_VARIABLE,
+    QUICK_STEPS,
+    RELEASE_VARIABLE,
+    THROTTLED_VARIABLE,
+    WAIT_S,
+)
 from runlane_sdk import Workflow, task
 
 LIBRARIES: Final = ("numpy", "pandas", "sklearn.ensemble")
 LIBRARIES_VARIABLE: Final = "BENCH_LIBRARIES"
 """The folder from which to import `LIBRARIES`. Without this variable, the application imports none."""
-MORE_WORKFLOWS_VARIABLE: Final = "BENCH_MORE_WORKFLOWS"
-RELEASE_VARIABLE: Final = "BENCH_RELEASE"
-THROTTLED_VARIABLE: Final = "BENCH_THROTTLED"
 
 if folder := os.environ.get(LIBRARIES_VARIABLE):
     sys.path.append(folder)

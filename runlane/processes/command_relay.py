@@ -152,7 +152,9 @@ async def _complete_step(client: Client, command: TemporalCommand) -> bool:
     if "step" not in command.payload:
         return False
     activity_id = names.step_activity_id(str(command.payload["step"]))
-    handle = client.get_async_activity_handle(workflow_id=command.workflow_id, activity_id=activity_id)
+    handle = client.get_async_activity_handle(
+        workflow_id=command.workflow_id, run_id=None, activity_id=activity_id
+    )
     try:
         await handle.complete(command.payload["text"])
     except RPCError as error:

@@ -26,6 +26,7 @@ from uuid import UUID
 
 from runlane.db import parking, query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.work import limits, lines
 from runlane.work.expired_leases import list_expired, recover_expired
 from runlane.work.kinds import BUILT_IN_KINDS, eligible_queues
@@ -134,7 +135,7 @@ successors AS MATERIALIZED (
   FROM open_lines l LEFT JOIN LATERAL (
     SELECT * FROM (
       SELECT w.*, row_number() OVER (ORDER BY {lines.ORDER} ROWS UNBOUNDED PRECEDING) AS nth
-      FROM work_items w WHERE {lines.IS_IN_LINE} AND {lines.IS_DUE} ORDER BY {lines.ORDER} OFFSET 0
+      FROM work_items w WHERE {lines.IS_IN_LINE} AND {lines.IS_DUE} ORDER BY {lines.ORDER} {AS_LOOKUP}
     ) AS w
     WHERE {is_ready} LIMIT 1
   ) AS f ON true

@@ -13,6 +13,11 @@ LONG_WAIT_S: Final = 60
 QUICK_STEPS: Final = 10
 CHILDREN_AT_ONCE: Final = 100
 
+MORE_WORKFLOWS_VARIABLE: Final = "BENCH_MORE_WORKFLOWS"
+RELEASE_VARIABLE: Final = "BENCH_RELEASE"
+THROTTLED_VARIABLE: Final = "BENCH_THROTTLED"
+"""These add workflows and tasks to Runlane's application."""
+
 Execute = Callable[[str, int], Awaitable[object]]
 """Runs the workflow of a name to its end. The number is its input: how many steps or children it has."""
 

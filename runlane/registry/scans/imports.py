@@ -234,7 +234,7 @@ async def _assign_targets(
         entry._replace(host=str(entry.address), is_host_replaced=True)
         if entry.host not in target_ids
         and entry.address in target_ids
-        and request.file.format is not ScanFormat.NUCLEI
+        and not request.file.format.keeps_names
         else entry
         for entry in request.file.entries
     ]

@@ -63,6 +63,11 @@ class ScanFormat(StrEnum):
     SUBFINDER = "subfinder"
     CSV = "csv"
 
+    @property
+    def keeps_names(self) -> bool:
+        """Whether a result is about its host name, and says nothing about other sites at that address."""
+        return self is ScanFormat.NUCLEI
+
 
 @dataclass(frozen=True, slots=True)
 class ScanEntry:

@@ -365,7 +365,8 @@ class SharedProcessBatch(ProgramBatch):
         for job in jobs:
             by_key[self._mode.job_key(job)].append(job.job_id)
         async with private_folder(self._host.folder) as folder:
-            intrusive = self._host.intrusive_templates.get(self._adapter.programs[0].name, ())
+            known = self._host.intrusive_templates
+            intrusive = [path for each in self._adapter.programs for path in known.get(each.name, ())]
             context = replace(network.context(str(folder)), intrusive_templates=intrusive)
             command = self._mode.command(jobs, options, context)
             for job in jobs:

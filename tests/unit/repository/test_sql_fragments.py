@@ -41,6 +41,7 @@ EXCEPTIONS = {
         "registry.inspection.step_details._VALUE",
         "registry.inspection.waits._IS_IDLE_SCAN",
         "registry.jobs.admission._STEP_COLUMNS",
+        "registry.jobs.slow_steps._NEEDS_WATCH",
         "registry.jobs.task_jobs.CAN_ENQUEUE",
         "registry.lifecycle.blocked_reasons.is_only_paused_sql",
         "registry.scan_jobs.dispatch._ELIGIBLE",
