@@ -230,11 +230,10 @@ async def _assign_targets(
     args = (request.workspace_id, space.network_id)
     hosts = {host for entry in request.file.entries for host in (entry.host, entry.address) if host}
     target_ids = await find_host_targets(conn, *args, hosts)
+    keeps_names = request.file.format and request.file.format.keeps_names
     entries = [
         entry._replace(host=str(entry.address), is_host_replaced=True)
-        if entry.host not in target_ids
-        and entry.address in target_ids
-        and not request.file.format.keeps_names
+        if entry.host not in target_ids and entry.address in target_ids and not keeps_names
         else entry
         for entry in request.file.entries
     ]
