@@ -28,12 +28,11 @@ from runlane.db import parking, query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.work import limits, lines
-from runlane.work.expired_leases import list_expired, recover_expired
+from runlane.work.expired_leases import CLAIM_LOOP, list_expired, recover_expired
 from runlane.work.kinds import BUILT_IN_KINDS, eligible_queues
 from runlane.work.model import ClaimedItem, WorkClaimRequest
 from runlane.work.release_tasks import is_reserved_sql, successors_sql
 from runlane.work.states import (
-    CLAIM_LOOP,
     MAX_LOSSES,
     WorkStatus,
     WorkVerb,

@@ -25,7 +25,6 @@ from runlane.work import events
 from runlane.work.announcements import NOTIFY_WORKERS
 from runlane.work.model import AttemptOutcome
 from runlane.work.states import (
-    CLAIM_LOOP,
     GRACE,
     INTERRUPTED,
     INTERRUPTED_ERROR,
@@ -38,6 +37,9 @@ from runlane.work.states import (
 )
 
 MAX_RECOVERED: Final = 1_000
+
+CLAIM_LOOP: Final = parking.Loop("work claims")
+"""Parks the items that can be neither claimed nor recovered."""
 
 _IS_NOT_PARKED: Final = parking.is_due_sql(CLAIM_LOOP, "w.id")
 

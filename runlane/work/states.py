@@ -10,7 +10,6 @@ from typing import Final, Literal
 
 from runlane.core.names import RUN_PREFIX
 from runlane.core.state_machine import StateMachine, source_statuses_sql
-from runlane.db.parking import Loop
 from runlane_sdk.errors import Skip
 from runlane_sdk.snoozes import SnoozeLimitReached
 
@@ -69,9 +68,6 @@ GRACE: Final = timedelta(seconds=60)
 
 MAX_LOSSES: Final = 3
 """An item is quarantined after this many worker incarnations in a row have let its lease expire."""
-
-CLAIM_LOOP: Final = Loop("work claims")
-"""Parks the items that can be neither claimed nor recovered."""
 
 QUARANTINED: Final = "quarantined"
 """Failure reason of an item that appears to crash its workers."""
