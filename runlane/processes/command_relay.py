@@ -10,9 +10,9 @@ in its answer to the start, without going through a task queue. Temporal calls t
 
 import asyncio
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Final, assert_never
+from typing import Any, Final, assert_never
 from uuid import UUID
 
 import structlog
@@ -30,8 +30,11 @@ from runlane.db.parking import describe_error
 from runlane.db.tables import commands as table
 from runlane.maintenance.workflow_health import terminate_if_stuck
 from runlane.registry.automation import schedules
+from runlane.registry.inspection.job_counts import RETRIED, JobCount, describe_step
+from runlane.registry.lifecycle.states import JobStatus, StepStatus
 from runlane.settings import Settings
 from runlane.telemetry import health
+from runlane_sdk._engine.step_graph import Step
 from workflows.schedules import start_firing_workflow, sync_schedule
 from workflows.starters import RunToStart, start_deliveries, start_run_workflow
 
@@ -147,6 +150,13 @@ async def _send(context: _SendContext, command: TemporalCommand) -> _SendError |
     return None
 
 
+def _describe_success(facts: Mapping[str, Any]) -> str:
+    step = Step(facts["step"], facts["tool_id"], StepStatus.COMPLETED, (), task=facts["task"])
+    numbers = {JobStatus.COMPLETED: facts["jobs_total"], RETRIED: facts["retries"]}
+    counts = [JobCount(step.step_id, outcome, "", count) for outcome, count in numbers.items() if count]
+    return describe_step(replace(step, duration_s=facts["duration_s"]), counts)
+
+
 async def _complete_step(client: Client, command: TemporalCommand) -> bool:
     """Complete the activity that a nudge names. Return False if it names none, or none that is open."""
     if "step" not in command.payload:
@@ -156,7 +166,7 @@ async def _complete_step(client: Client, command: TemporalCommand) -> bool:
         workflow_id=command.workflow_id, run_id=None, activity_id=activity_id
     )
     try:
-        await handle.complete(command.payload["text"])
+        await handle.complete(_describe_success(command.payload))
     except RPCError as error:
         if error.status is not RPCStatusCode.NOT_FOUND:
             raise
