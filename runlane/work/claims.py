@@ -270,10 +270,6 @@ async def claim(conn: Connection, request: WorkClaimRequest) -> Claim:
     return result
 
 
-async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[ClaimedItem]:
-    return (await claim(conn, request)).items
-
-
 async def park_unclaimable(conn: Connection, request: WorkClaimRequest) -> list[UUID]:
     """After `claim` has raised, park and return the items that cause this. Claims then pass them."""
     candidates = await list_expired(conn)

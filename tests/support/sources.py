@@ -6,7 +6,6 @@ from typing import Any
 from runlane.core.crypto import Keyring
 from runlane.inventory.sources.handlers import SYNC
 from runlane.inventory.sources.sync import SourceSyncer
-from runlane.work.claims import claim_items
 from runlane.work.completion import complete_items
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.kinds import SYNC_SOURCE
@@ -14,6 +13,7 @@ from runlane.work.model import AttemptSuccess, ClaimedItem, WorkClaimRequest
 from runlane_sdk.errors import PermanentError, TransientError
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.bus.receivers import LOOPBACK
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness
 
 

@@ -4,6 +4,7 @@ Sources of the column names: Runlane's own CSV files, and DefectDojo's "Generic 
 """
 
 import re
+import unicodedata
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final
@@ -126,7 +127,8 @@ def read_finding(values: Mapping[str, str], warn: Warn) -> RawRecord:
         SkippedRecord: The row is no open finding.
     """
     _require_open(values, warn)
-    if not 0 < len(name := " ".join(values.get("name", "").split())) <= MAX_NAME_LENGTH:
+    name = " ".join(unicodedata.normalize("NFC", values.get("name", "")).split())
+    if not 0 < len(name) <= MAX_NAME_LENGTH:
         raise _invalid("title", name, f"Use 1 to {MAX_NAME_LENGTH} characters.")
     if (severity := _read_severity(values.get("severity", ""))) is None:
         raise _invalid("severity", values.get("severity", ""), f"Use one of: {', '.join(RecordSeverity)}.")
@@ -224,7 +226,7 @@ def _read_score(text: str, warn: Warn) -> float | None:
     if not text:
         return None
     with suppress(ValueError):
-        if 0 <= (score := float(text.replace(",", "."))) <= 10:
+        if 0 <= (score := float(unicodedata.normalize("NFKC", text).replace(",", "."))) <= 10:
             return score
     warn(describe_omission("CVSS score", text, "Use a number from 0 to 10."))
     return None

@@ -19,7 +19,6 @@ from runlane.inventory.lists import task_functions
 from runlane.maintenance.heartbeats import send_heartbeat
 from runlane.registry.runs import input_validation
 from runlane.work.applications import register_kinds
-from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext
 from runlane.work.model import WorkClaimRequest
 from runlane.work.registry import load_peer_kinds
@@ -33,6 +32,7 @@ from tests.support.registry.fake_workers import FakeWorker
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.task_steps import echo
 from tests.support.waiting import until
+from tests.support.work.single_claims import claim_items
 from tests.support.work.worker_credentials import grant_credential, open_worker_pool
 
 pytestmark = pytest.mark.integration

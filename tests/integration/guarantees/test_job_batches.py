@@ -32,7 +32,6 @@ from runlane.registry.scans.remerge import remerge_job
 from runlane.scanning.tools import Category
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
-from runlane.work.claims import claim_items
 from runlane.work.model import ClaimRef
 from runlane.work.states import SKIPPED
 from tests.support.factories import insert_workspace
@@ -43,6 +42,7 @@ from tests.support.registry.single_batch import SingleBatch
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.registry.task_steps import CLAIM, KINDS, advance_changed_steps, echo
 from tests.support.scanner.scan_host import FakeResult, enroll
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness
 
 pytestmark = pytest.mark.integration

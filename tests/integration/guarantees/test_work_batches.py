@@ -12,7 +12,6 @@ import pytest
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.work.admin import retry_items
-from runlane.work.claims import claim_items
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.kinds import AttemptLimits
@@ -27,6 +26,7 @@ from runlane_sdk import Limit, Payload, WorkKind
 from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.guards import commit, list_rows, list_subjects, race
 from tests.support.waiting import until
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import (
     KIND,
     LEASES,

@@ -10,7 +10,6 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Connection, Pool
 from runlane.work import claims, leases
 from runlane.work.admin import cancel_items, retry_items
-from runlane.work.claims import claim_items
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.kinds import AttemptLimits
@@ -33,6 +32,7 @@ from tests.support.guards import (
     race,
     unchanged,
 )
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import LEASES, QueueHarness, another_workspace, item
 from tests.support.work.work_runner_harness import RunnerHarness
 

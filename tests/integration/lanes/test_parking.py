@@ -47,7 +47,6 @@ from runlane.registry.jobs import step_warnings as warnings
 from runlane.registry.runs.cancel import create_operation
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
-from runlane.work.claims import claim_items
 from runlane.work.model import WorkClaimRequest
 from runlane.work.runner.liveness import hold_lock, recover_dead_workers
 from runlane.work.triggers import enqueue_scheduled
@@ -65,6 +64,7 @@ from tests.support.registry.sweep_harness import open_sweep_harness
 from tests.support.registry.task_steps import KINDS, advance_changed_steps, echo
 from tests.support.registry.triggers import save
 from tests.support.waiting import until
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness, item
 from tests.support.work.work_runner_harness import RunnerHarness
 from workflows.schedule_reconciliation import reconcile_schedules

@@ -16,7 +16,6 @@ from runlane.registry.runs.service import RunOwner
 from runlane.registry.runs.task_steps import follow_steps
 from runlane.work.applications import register_kinds
 from runlane.work.changes import UNSEEN_ITEMS, mark_seen
-from runlane.work.claims import claim_items
 from runlane.work.leases import record_refusal, release_leases
 from runlane.work.model import ClaimRef
 from tests.support.api_harness import ApiHarness, Caller
@@ -24,6 +23,7 @@ from tests.support.query_plans import count_rows_read, plan
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.run_changes import adopt_run, advance_run
 from tests.support.registry.task_steps import CLAIM, KINDS, Runs, echo
+from tests.support.work.single_claims import claim_items
 
 EACH = {"run": "task:steps.echo", "for_each": "list"}
 WAKE_UPS = "SELECT array_agg(payload ->> 'step') FROM commands WHERE kind = 'nudge'"

@@ -12,12 +12,12 @@ from runlane.maintenance.restore import hold_work, release_work
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause, is_paused_sql
 from runlane.settings import Settings
-from runlane.work.claims import claim_items
 from runlane.work.model import WorkClaimRequest
 from runlane.workspaces import members, sessions
 from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.bus.delivery_harness import UNREACHABLE_URL, cancelled, open_delivery_harness
 from tests.support.factories import insert_pending_run, insert_session
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import KIND, QueueHarness, another_workspace, item, time_until_due
 
 pytestmark = pytest.mark.integration

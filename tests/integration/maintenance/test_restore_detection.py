@@ -16,12 +16,12 @@ from runlane.maintenance import marks
 from runlane.maintenance.marks import Mark
 from runlane.maintenance.restore import release_work
 from runlane.maintenance.restore_detection import RestoreDetector, confirm_access
-from runlane.work.claims import claim_items
 from runlane.work.model import WorkClaimRequest
 from tests.support.api_harness import assert_problem
 from tests.support.api_resources import operations
 from tests.support.cli import run_cli
 from tests.support.console.client import anonymous, create_link
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness, item
 
 pytestmark = pytest.mark.integration

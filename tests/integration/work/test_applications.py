@@ -18,7 +18,7 @@ from runlane.db.connection import Pool, encode_json
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane.work.kinds import ProcessLimits
-from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
+from runlane.work.runner.executor import ExecutorConfig, WorkerSlots
 from runlane.work.runner.programs import built_in_program, load_application
 from runlane_sdk import Payload, WorkKind
 from tests.support.api_harness import ApiHarness, served
@@ -27,6 +27,7 @@ from tests.support.health import run_check
 from tests.support.paths import ROOT
 from tests.support.waiting import is_process_alive, until
 from tests.support.work import ordinary_tasks
+from tests.support.work.single_claims import SteppedExecutor
 from tests.support.work.work_queue_harness import item
 from tests.support.work.work_runner_harness import RunnerHarness, program_of
 
@@ -38,7 +39,7 @@ def runner(pool: Pool, workspace_id: UUID, tmp_path: Path) -> RunnerHarness:
     return RunnerHarness(pool, workspace_id, program_of(ordinary_tasks), tmp_path)
 
 
-async def start(runner: RunnerHarness, executor: WorkExecutor, kind: str, **arguments: object) -> UUID:
+async def start(runner: RunnerHarness, executor: SteppedExecutor, kind: str, **arguments: object) -> UUID:
     """Enqueue an item and claim it, ahead of any retries."""
     await runner.pool.execute("UPDATE work_items SET priority = 0 WHERE status = 'runnable'")
     (item_id,) = await runner.queue.add(item(kind=runner.qualify(kind), payload=encode_json(arguments)))
@@ -47,7 +48,7 @@ async def start(runner: RunnerHarness, executor: WorkExecutor, kind: str, **argu
 
 
 async def run(
-    runner: RunnerHarness, executor: WorkExecutor, kind: str, **arguments: object
+    runner: RunnerHarness, executor: SteppedExecutor, kind: str, **arguments: object
 ) -> dict[str, Any]:
     """Run one attempt and return the item's rows."""
     item_id = await start(runner, executor, kind, **arguments)
@@ -270,7 +271,7 @@ async def test_application_overrides_built_in_handlers_and_server_packages(
     application = await load_application(["api/jobs.py"], tmp_path, "", ProcessLimits())
 
     config = ExecutorConfig("w1", [built_in_program(), application], WorkerSlots(1, 0))
-    async with WorkExecutor.open(runner.pool, config) as executor:
+    async with SteppedExecutor.open(runner.pool, config) as executor:
         assert (await run(runner, executor, "render_doc", doc_id="ours"))["result"] == "ours"
 
 

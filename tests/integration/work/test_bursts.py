@@ -7,13 +7,14 @@ import pytest
 
 from runlane.db.connection import Connection, Pool, open_pool
 from runlane.local.embedded.supervisor import Stack
-from runlane.work.claims import PLANNER_SETTINGS, claim_items
+from runlane.work.claims import PLANNER_SETTINGS
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.leases import find_lost_claims, release_leases, renew_leases
 from runlane.work.model import AttemptFailure, AttemptSuccess, LeaseRenewal, NewItem, WorkClaimRequest
 from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.databases import Database, open_loader
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import LEASES, QueueHarness, item, time_until_due
 
 # The rows are inserted without their events.

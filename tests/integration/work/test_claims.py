@@ -8,10 +8,10 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool, encode_json
-from runlane.work.claims import claim_items
 from runlane.work.model import ReportOutcome, WorkClaimRequest, queue_key
 from runlane.work.states import GRACE, QUARANTINED
 from runlane_sdk.kinds import DEFAULT_LEASE
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import (
     KIND,
     LEASES,

@@ -8,9 +8,9 @@ from datetime import timedelta
 
 import pytest
 
-from runlane.work.runner.executor import WorkExecutor
 from tests.support.waiting import is_process_alive, until
 from tests.support.work import hanging_tasks
+from tests.support.work.single_claims import SteppedExecutor
 from tests.support.work.work_runner_harness import RunnerHarness, program_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -234,7 +234,7 @@ async def test_drain_releases_unfinished_items_without_counting_a_failure(work_r
 async def test_claimed_item_runs_even_if_the_caller_is_cancelled(work_runner: RunnerHarness) -> None:
     item = await work_runner.enqueue("succeed")
 
-    async def claim(executor: WorkExecutor) -> None:
+    async def claim(executor: SteppedExecutor) -> None:
         await executor.claim("general")
 
     async with work_runner.executor() as executor:

@@ -10,7 +10,6 @@ import pytest
 
 from runlane.db.connection import Pool, open_pool
 from runlane.work.applications import register_kinds
-from runlane.work.claims import claim_items
 from runlane.work.limits import build_rules
 from runlane.work.model import ClaimedItem, WorkClaimRequest, build_item
 from runlane.work.registry import load_kinds
@@ -20,6 +19,7 @@ from runlane_sdk import (
     WorkKind,
 )
 from tests.support.databases import Database
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import (
     KIND,
     LEASES,

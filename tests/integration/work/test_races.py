@@ -13,9 +13,9 @@ import pytest
 
 from runlane.bridge.events.catalog import EVENT_CATALOG
 from runlane.db.connection import Pool
-from runlane.work.claims import claim_items
 from runlane.work.model import ClaimRef, ReportOutcome, WorkClaimRequest
 from runlane_sdk.kinds import DEFAULT_LEASE
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_model import ModelItem
 from tests.support.work.work_overlaps import item_operations, overlap
 from tests.support.work.work_queue_harness import KIND, QueueHarness, item

@@ -12,13 +12,13 @@ from runlane.processes import queue_worker as worker_module
 from runlane.settings import Settings
 from runlane.work import queries
 from runlane.work.applications import mark_stopped, record_full_slots, register_kinds
-from runlane.work.claims import claim_items
 from runlane.work.limits import build_rules
 from runlane.work.model import ClaimedItem, WorkClaimRequest
 from runlane_sdk import Limit, Payload, WorkKind
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import signed_in, text_of
 from tests.support.waiting import until
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness, another_workspace, item
 from tests.support.work.work_runner_harness import RunnerHarness, queue_worker
 

@@ -3,11 +3,12 @@
 import pytest
 
 from runlane.db.connection import open_pool
-from runlane.work.claims import PLANNER_SETTINGS, claim_items
+from runlane.work.claims import PLANNER_SETTINGS
 from runlane.work.limits import build_rules
 from runlane.work.model import WorkClaimRequest
 from runlane_sdk import task
 from runlane_sdk.kinds import DEFAULT_LEASE
+from tests.support.work.single_claims import claim_items
 
 pytestmark = pytest.mark.integration
 

@@ -27,7 +27,6 @@ from runlane.knowledge.documents import patches, queries
 from runlane.knowledge.exposures import service as exposures
 from runlane.knowledge.feeds.loader import FeedLoader
 from runlane.knowledge.session import Session, write_session
-from runlane.work.claims import claim_items
 from runlane.work.completion import complete_items
 from runlane.work.functions import CallContext, CommitContext, WorkerFunctions
 from runlane.work.kinds import DOCUMENT_KINDS, SYNC_FEED
@@ -36,6 +35,7 @@ from runlane_sdk import Function, TransientError, Writer
 from tests.support.bus.receivers import LOOPBACK
 from tests.support.factories import insert_target
 from tests.support.knowledge.advisories import CVE
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness
 
 

@@ -13,7 +13,6 @@ from runlane.registry.jobs.task_jobs import STOP_WAIT_S
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.runs import child_keys, concurrency, service, task_functions
 from runlane.registry.runs.advance import AdvanceRequest, AdvanceResult, Deadline
-from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.model import ClaimedItem
 from runlane.work.runner.in_flight import build_request
@@ -22,6 +21,7 @@ from runlane_sdk.runner.step_payloads import read_step_payload
 from tests.support.api_harness import Caller
 from tests.support.registry.run_changes import adopt_run, advance_run
 from tests.support.registry.task_steps import CLAIM, Runs, advance_changed_steps, echo, read_key
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness
 
 _IS_NUDGED = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"

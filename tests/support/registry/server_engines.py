@@ -15,7 +15,6 @@ from runlane.registry.runs import concurrency
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.lookups import lock_run
 from runlane.registry.runs.run_states import load_state
-from runlane.work.claims import claim_items
 from runlane.work.model import ClaimedItem, ClaimRef
 from runlane.work.states import SKIPPED
 from runlane_sdk import CancelOutcome
@@ -27,6 +26,7 @@ from tests.support.registry.manual_runs import Flow, expire_runs
 from tests.support.registry.step_cases import ELEMENTS, Ending, Job, Outcome, Rerun, State
 from tests.support.registry.task_steps import CLAIM, Runs, read_key
 from tests.support.waiting import until
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness
 
 # While a workflow attends to a task, the job shows its start only later.

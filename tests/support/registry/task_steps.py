@@ -22,7 +22,6 @@ from runlane.registry.runs import task_functions
 from runlane.registry.runs.late_successes import review_late_successes
 from runlane.registry.runs.task_steps import follow_steps, review_changed, update_steps
 from runlane.work.applications import register_kinds
-from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext
 from runlane.work.model import ClaimedItem, WorkClaimRequest
 from runlane_sdk._discovery import find_handlers
@@ -30,6 +29,7 @@ from tests.support.api_harness import ApiHarness, Caller
 from tests.support.factories import LOCATE_FINDINGS
 from tests.support.registry.run_harness import RunHarness
 from tests.support.work import step_tasks
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness
 
 KINDS = [each.kind for each in find_handlers([step_tasks.__name__]).values()]

@@ -14,7 +14,7 @@ from uuid import UUID
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Connection, Pool
 from runlane.work.admin import cancel_items, retry_items
-from runlane.work.claims import MAX_CLAIM_SIZE, claim_items
+from runlane.work.claims import MAX_CLAIM_SIZE
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.enqueue import enqueue
@@ -31,6 +31,7 @@ from runlane.work.model import (
 from runlane.work.sweeps import archive_items
 from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.waiting import until
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_model import IssuedClaim, ModelItem, QueueModel
 from tests.support.work.work_queue_harness import LEASES, claimed_ids, item
 

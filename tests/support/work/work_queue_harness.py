@@ -9,7 +9,7 @@ from uuid import UUID
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool, encode_json
 from runlane.work.admin import cancel_items, retry_item
-from runlane.work.claims import claim, claim_items
+from runlane.work.claims import claim
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.enqueue import enqueue
@@ -31,6 +31,7 @@ from runlane.work.states import GRACE, SNOOZE_LIMIT
 from runlane.work.sweeps import archive_items, find_archivable
 from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.factories import insert_workspace
+from tests.support.work.single_claims import claim_items
 
 KIND: Final = "render_doc"
 OTHER_KIND: Final = "extract_assertions"

@@ -20,7 +20,7 @@ from runlane.settings import Settings
 from runlane.work.applications import mark_stopped, register_kinds
 from runlane.work.functions import WorkerFunctions
 from runlane.work.model import NewItem
-from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
+from runlane.work.runner.executor import ExecutorConfig, WorkerSlots
 from runlane.work.runner.process import Program
 from runlane.work.runner.programs import built_in_program
 from runlane_sdk._discovery import find_handlers
@@ -28,6 +28,7 @@ from runlane_sdk.kinds import KindSpec
 from tests.support.paths import ROOT
 from tests.support.tuned_cli import ENTRY_POINT
 from tests.support.waiting import until
+from tests.support.work.single_claims import SteppedExecutor
 from tests.support.work.work_queue_harness import QueueHarness
 from tests.support.work.worker_credentials import admitting, grant_credential
 
@@ -158,18 +159,20 @@ class RunnerHarness:
         worker: str = "w1",
         asynchronous: int | None = None,
         **changes: Any,
-    ) -> AsyncIterator[WorkExecutor]:
+    ) -> AsyncIterator[SteppedExecutor]:
         specs = [kind if isinstance(kind, KindSpec) else kind.spec for kind in self.program.kinds]
         program = replace(
             self.program, kinds=tuple(spec.model_copy(update={"lease": self.lease}) for spec in specs)
         )
         changes.setdefault("waits_before_recovery", False)
         config = ExecutorConfig(worker, [program], WorkerSlots(total, extraction, asynchronous), **changes)
-        async with WorkExecutor.open(self.pool, config) as executor:
+        async with SteppedExecutor.open(self.pool, config) as executor:
             yield executor
 
     @asynccontextmanager
-    async def claiming(self, total: int, extraction: int = 0, **changes: Any) -> AsyncIterator[WorkExecutor]:
+    async def claiming(
+        self, total: int, extraction: int = 0, **changes: Any
+    ) -> AsyncIterator[SteppedExecutor]:
         """Run an executor with all its claim lanes, as a worker does."""
         async with self.executor(total, extraction, **changes) as executor:
             loops = [asyncio.create_task(executor.claim_forever(lane)) for lane in executor.claim_lanes]
@@ -206,7 +209,7 @@ async def drain_queue(pool: Pool, functions: WorkerFunctions, slots: int = 1) ->
     config = replace(config, waits_before_recovery=False)
     unfinished = """SELECT count(*) FROM work_items WHERE status = 'running' AND worker = 'drain'
                     OR status = 'runnable' AND run_after <= now() AND kind = ANY($1)"""
-    async with WorkExecutor.open(pool, config) as executor:
+    async with SteppedExecutor.open(pool, config) as executor:
         kinds = executor.kinds
         with executor.notifier.subscribe() as changed:
             while await executor.claim("general") or await pool.fetchval(unfinished, kinds):

@@ -186,3 +186,12 @@ def test_closed_row_is_rejected_but_not_unreadable(status: str) -> None:
     file = read_scan_file(f"{HEADER},Status\nA,high,a.test,{status}".encode())
 
     assert (file.entries, len(file.rejected), file.unreadable) == ([], 1, 0)
+
+
+def test_other_unicode_spellings_give_the_same_finding() -> None:
+    rows = ("Donn\u00e9es,High,a.test,7.5", "Donne\u0301es,High,a.test,\uff17\uff0e\uff15")
+
+    composed, decomposed = (read(f"{HEADER},CVSS score\n{row}".encode()) for row in rows)
+
+    assert decomposed == composed
+    assert composed[0].cvss_score == 7.5

@@ -23,13 +23,13 @@ from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs.advance import AdvanceRequest
 from runlane.registry.runs.start import resume_run
 from runlane.work.applications import register_kinds
-from runlane.work.claims import claim_items
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.databases import Database
 from tests.support.guards import race
 from tests.support.registry.run_changes import advance_run
 from tests.support.registry.task_steps import CLAIM, KINDS, Runs, echo
 from tests.support.waiting import WAIT_S, until
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness
 
 pytestmark = [pytest.mark.integration, pytest.mark.core]

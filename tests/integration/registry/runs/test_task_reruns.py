@@ -14,12 +14,12 @@ from runlane.alerts.messages.model import EventSummary
 from runlane.alerts.messages.service import describe_events
 from runlane.registry.automation.timeouts import fail_run
 from runlane.work.applications import register_kinds
-from runlane.work.claims import claim_items
 from runlane.work.model import ClaimRef, WorkClaimRequest
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.sweep_jobs import completed
 from tests.support.registry.task_steps import KINDS, Runs, advance_step, echo, fake_queue_worker, lanes
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness
 
 pytestmark = pytest.mark.integration

@@ -18,11 +18,11 @@ from runlane.processes import command_relay
 from runlane.processes.command_relay import relay_once
 from runlane.registry.jobs import slow_steps
 from runlane.work.applications import register_kinds
-from runlane.work.claims import claim_items
 from runlane.work.model import ClaimRef, WorkClaimRequest
 from tests.support.registry.run_harness import RunHarness, drop_duration
 from tests.support.registry.task_steps import KINDS, define, echo, fake_queue_worker, lanes
 from tests.support.waiting import until
+from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness
 from workflows import run as run_workflow
 from workflows.timeline import JOB_RETRIES

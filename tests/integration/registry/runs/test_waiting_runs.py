@@ -14,7 +14,6 @@ from runlane.local.doctor.definitions import check_definitions
 from runlane.registry.runs import concurrency, task_functions
 from runlane.settings import Settings
 from runlane.work.chains import MAX_EVENT_HOPS
-from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext
 from tests.support.registry.account_cases import AccountCase
 from tests.support.registry.manual_runs import Flow
@@ -23,6 +22,7 @@ from tests.support.registry.shop_cases import ShopCase
 from tests.support.registry.shops import CART, PAYMENT, ServerShop, Shop, call, undo
 from tests.support.registry.task_steps import CLAIM, Runs, echo, fake_queue_worker, lanes
 from tests.support.waiting import until
+from tests.support.work.single_claims import claim_items
 
 pytestmark = pytest.mark.integration
 
