@@ -4,7 +4,7 @@ Each iteration is one database transaction. It locks the lane, calls the sink an
 the stream. The events are acknowledged in Redis after the commit. If the acknowledgement fails, Redis
 delivers the events again, and the lane discards them as duplicates.
 
-An event that the lane does not accept starts no iteration of its own. It waits for the next iteration, for at
+An event that the lane does not need starts no iteration of its own. It waits for the next iteration, for at
 most `SAVE_DELAY`.
 
 The sink normally receives events in batches. If a batch fails, its events are retried one at a time to find
@@ -63,7 +63,7 @@ IDLE_WAIT: Final = timedelta(seconds=2)
 WAITS_PER_CHECK: Final = 4
 """After this many waits in vain, a lane writes its heartbeat and looks for missed events and redrives."""
 SAVE_DELAY: Final = timedelta(seconds=1)
-"""How long a lane passes over events that it does not accept before it saves its position."""
+"""How long a lane passes over events that it does not need before it saves its position."""
 
 STANDBY_INTERVAL: Final = timedelta(seconds=1)
 """Poll interval while the lane is paused or another instance holds its lock."""
@@ -171,14 +171,21 @@ class LaneConsumer(ABC):
         due_at = clock() + WAITS_PER_CHECK * IDLE_WAIT.total_seconds()
         while (left_s := due_at - clock()) > 0:
             entries = await self._reader.wait(min(IDLE_WAIT, timedelta(seconds=left_s)))
-            if self._has_requests or stop.is_set() or not all(map(self._can_pass_over, entries)):
+            if self._has_requests or stop.is_set() or not await self._can_pass_over(entries):
                 return
             if entries:
                 due_at = min(due_at, clock() + SAVE_DELAY.total_seconds())
 
-    def _can_pass_over(self, entry: StreamEntry) -> bool:
-        event_type = entry.fields.get(b"type", b"").decode(errors="replace")
-        return event_type in EVENT_POLICY and event_type not in self._accepted_types
+    async def _can_pass_over(self, entries: Sequence[StreamEntry]) -> bool:
+        types = [entry.fields.get(b"type", b"").decode(errors="replace") for entry in entries]
+        if not EVENT_POLICY.keys() >= set(types):
+            return False
+        accepted = [each for each, name in zip(entries, types, strict=True) if name in self._accepted_types]
+        return not accepted or await self._are_irrelevant(accepted)
+
+    async def _are_irrelevant(self, entries: Sequence[StreamEntry]) -> bool:
+        """Return whether the sink is known to leave out these entries, although it accepts their types."""
+        return False
 
     async def run_once(self) -> bool:
         """Handle one batch of events in a transaction, then acknowledge them in Redis.

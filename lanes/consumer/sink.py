@@ -37,7 +37,7 @@ class Sink(Protocol):
         Override this to save database writes: to detect duplicates, the lane stores the id of every returned
         event. An event that was left out once must also be left out if it is redelivered.
 
-        This method is not called if `is_ordered` is set.
+        It must write nothing, because it may run outside a transaction. An ordered lane does not call it.
         """
         return events
 

@@ -8,6 +8,7 @@ Source: event bridge specification, "Delivery guarantees: Retry".
 
 import asyncio
 from collections.abc import Container, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from typing import Final
@@ -20,7 +21,9 @@ from lanes.consumer.entries import NO_SEQUENCE, LaneMessage, consecutive_prefix
 from lanes.outages import is_outage
 from runlane.bridge.bus import checkpoints
 from runlane.bridge.bus.checkpoints import LanePosition
+from runlane.bridge.bus.stream import StreamEntry
 from runlane.bridge.events import BusEvent
+from runlane.bridge.events.wire import decode
 from runlane.db.parking import describe_error
 
 log = structlog.get_logger(__name__)
@@ -36,6 +39,15 @@ RETRY_POLL_INTERVAL: Final = timedelta(seconds=5)
 
 class UnorderedConsumer(LaneConsumer):
     _next_poll_at = 0.0
+    _was_relevant = True
+    """Whether the sink has selected any of the latest events. It is then not worth asking in advance."""
+
+    async def _are_irrelevant(self, entries: Sequence[StreamEntry]) -> bool:
+        if self._was_relevant:
+            return False
+        with suppress(Exception):  # The next iteration gets the same error, and knows which event to blame.
+            return not await self._sink.select_relevant(self._conn, [decode(each.fields) for each in entries])
+        return False
 
     async def _process_batch(self, position: LanePosition, max_new: int | None = None) -> HandledBatch:
         position = await self._advance_position(position)
@@ -188,7 +200,9 @@ class UnorderedConsumer(LaneConsumer):
         await checkpoints.advance(self._conn, self._lane, checkpoint, read_seq=progress.last_seq)
 
     async def _deduplicate(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        if not (events := await self._sink.select_relevant(self._conn, events)):
+        events = await self._sink.select_relevant(self._conn, events)
+        self._was_relevant = bool(events)
+        if not events:
             return []
         event_ids = [event.envelope.id for event in events]
         new = await checkpoints.add_to_inbox(self._conn, self._lane, event_ids)

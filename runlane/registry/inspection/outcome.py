@@ -213,7 +213,7 @@ _MAY_HIDE_FINDINGS: Final = (
 
 # A name server can answer for a host that is down, so only port scans count if the run has any.
 _RUN: Final = f"""
-SELECT h.status, h.failure, h.jobs_pruned_at IS NOT NULL AND h.kind <> '{TASKS_KIND}' AS is_pruned,
+SELECT h.status, h.kind, h.failure, h.jobs_pruned_at IS NOT NULL AND h.kind <> '{TASKS_KIND}' AS is_pruned,
   ARRAY(SELECT step_id FROM run_steps
         WHERE workspace_id = $1 AND run_id = $2 AND status = '{StepStatus.FAILED}'
         ORDER BY closed_at) AS failed_steps,
@@ -404,6 +404,9 @@ async def get_run_outcome(
             gaps[key] = CoverageGap(*key, description, row["jobs"], [], _ACTIONS.get(row["reason"], ""))
         if row["job_id"] is not None:
             gaps[key].subjects.append(GapSubject(row["job_id"], _format_subject(row), row["detail"]))
+    if run["kind"] == TASKS_KIND:
+        found = list(gaps.values())
+        return RunOutcome(_find_causes(run, found), _warning(run), [], found, run["rejected_records"])
     for statement in (_LATE_NAMES, _DEFERRED_SITES, _UNCHANGED_SERVICES):
         for step_id, reason, jobs, names in await query.fetch_records(conn, statement, **values):
             key = (step_id, JobStatus.SKIPPED, reason)

@@ -663,8 +663,8 @@ async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, cache: Job
         unread_values=await count_unread(conn, workspace_id, run_id) if run.chain_id else {},
         holds_key=bool(run.chain_id) and await holds_key(conn, workspace_id, run_id),
         targets=target_ids,
-        target_values=await query.fetch_values(conn, values.order_by(targets.c.id)),
-        targets_total=await query.count(conn, in_run),
+        target_values=await query.fetch_values(conn, values.order_by(targets.c.id)) if target_ids else [],
+        targets_total=await query.count(conn, in_run) if target_ids else 0,
         **asdict(await load_choices(conn, workspace_id, run_id)),
     )
 

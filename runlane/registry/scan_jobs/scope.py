@@ -144,7 +144,7 @@ async def resolve_scan(
     name = name or await _default_name(conn, workspace_id, scope, definition)
     options = ScanOptions(
         target_ids=list(map(UUID, scope.targets)),
-        selection=selection_from_scope(scope),
+        selection=selection_from_scope(scope) if scope else None,
         project_id=get_sole_project(scope),
         exclusions=[infer_exclusion(text) for text in request.exclude],
         rate_per_s=request.rate_per_s,

@@ -38,6 +38,7 @@ class Bus:
         self.pool = pool
         self.redis = redis
         self.relay = relay
+        self.lane = lane
         self.iterations = 0
         self.waits_after = ""
         run_once = lane.run_once
@@ -111,6 +112,22 @@ async def test_only_an_accepted_event_gets_a_transaction(bus: Bus, workspace_id:
 
     assert await bus.publish([cancelled(other_id), created(other_id)]) == 1
     assert (await audited(bus.pool), await checkpoint(bus.pool)) == ([1, 5], 6)
+
+
+@pytest.mark.parametrize("bus", [UnorderedConsumer], indirect=True)
+async def test_event_that_the_sink_leaves_out_gets_no_transaction(
+    bus: Bus, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other_id = await insert_workspace(bus.pool, "other")
+
+    async def select_own(_conn, events):
+        return [each for each in events if each.envelope.workspace_id == workspace_id]
+
+    monkeypatch.setattr(bus.lane._sink, "select_relevant", select_own)
+    senders = (other_id, other_id, other_id, workspace_id)
+
+    assert [await bus.publish([cancelled(each)]) for each in senders] == [1, 0, 0, 1]
+    assert (await audited(bus.pool), await checkpoint(bus.pool)) == ([1, 5], 5)
 
 
 async def test_position_is_saved_although_no_accepted_event_follows(
