@@ -15,11 +15,11 @@ import orjson
 
 from runlane.scanning.probes import mcp_tools, openapi
 from runlane.scanning.probes.job import EgressDenied
+from runlane.scanning.probes.personal_records import list_private_fields
 from runlane.scanning.probes.proofs import combine, prove_http
 from runlane.scanning.probes.responses import WebResponse
 from runlane.scanning.probes.technologies import is_device
 from runlane.scanning.probes.web import MAX_SCRIPT_BYTES, NoHttpResponse
-from runlane.scanning.probes.web_detectors import list_private_fields
 from runlane.scanning.probes.web_site import PLAIN_GET, Site, report
 from runlane.scanning.probes.web_witness import Page, Witness, describe_page
 from runlane.scanning.tools.checks import list_classes

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Final
 
 from runlane.scanning.probes.job import Omissions
@@ -32,6 +32,11 @@ _CHUNK_BRANCH: Final = r'===? ?"?([\w-]+)"?\) ?return ?"([\w/.-]*)" ?\+ ?\w+ ?\+
 _READ_CALL: Final = (
     rf"(?:fetch|\.get)\((?:`\$\{{[\w.]+\}}|(?:[\w.]+\s*\+\s*)?{_QUOTE})({_PATH})(?:{_QUOTE}\)|\?)"
 )
+_RELATIVE_CALL: Final = (
+    r"(?:(?:^|[^\w.$]|window\.)(?:fetch|axios|(?:axios|\$http|\$|jQuery)\.get(?:JSON)?)\("
+    rf"|\.open\({_QUOTE}(?i:GET){_QUOTE},)\s*{_QUOTE}((?:\.\.?/)*\w[\w/.%-]*)(?:{_QUOTE}\s*[),]|\?)"
+)
+"""A request for a relative URL. Only known clients count, because `map.get("key")` looks the same."""
 _API_ROOT: Final = re.compile(r".*/(?:api|rest|v[0-9])\b/?")
 _COMPUTED_CALL: Final = (
     rf"\bfetch\((?:[\w$]+\s*[,)+]|{_QUOTE}[\w/?=-]*(?:\$|{_QUOTE}\s*\+))|\.open\([\w$]+\.method"
@@ -127,6 +132,7 @@ class ScriptReader:
         for path in self._find_readable(_READ_CALL, methods, url):
             is_whole = path.startswith("http") or _API_ROOT.match(path)
             yield from (path,) if is_whole else (path, self._api_root + path)
+        yield from filterfalse(FILE_NAME.search, self._find_readable(_RELATIVE_CALL, methods, url))
 
     def _list_chunks(self, source: bytes, url: Url) -> Iterator[tuple[Url, str]]:
         """Yield the name of each of webpack's lazy chunks, with the script that would load it."""

@@ -5,12 +5,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from email.utils import parsedate
 from functools import cache
-from itertools import islice
 from typing import Final
 from urllib.parse import unquote
 
 from runlane.core.addresses import parse_address
-from runlane.core.hosts import is_under
+from runlane.scanning.probes.personal_records import find_personal_records, find_personal_table
 from runlane.scanning.probes.responses import PAGE_START, WebResponse, resolve_link
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import (
@@ -18,7 +17,6 @@ from runlane.scanning.tools.checks.model import (
     HttpRule,
     compile_set,
     find,
-    find_all,
     format_evidence,
     name_secret,
     search,
@@ -63,21 +61,13 @@ _COOKIE_SEPARATOR: Final = re.compile(r", (?=[^\s;,=]{1,200}=)")
 _SESSION_COOKIE: Final = re.compile(
     r"(?i)(?!.*[cx]srf)[\w.-]{0,40}(?:session(?:_?id)?|sessid|(?<![a-z])sid|auth|jwt|(?:auth|access)[_-]?token)"
 )
-_RECORDS_START: Final = re.compile(rb'\s*+(?:\{(?!\s*"(?:openapi|swagger)")[^\[]{0,200}+)?\[\s*+\{')
-_PERSONAL_FIELD: Final = re.compile(
-    r'(?i)"(password(?:_?hash|_?digest)?)":\s*+"[^"]|"([\w-]{1,40}+)":\s*+"([\w.+-]{1,64}+@[\w.-]{1,250}+)"'
+_SOURCE_START: Final = re.compile(
+    rb"(?i)(?:\xef\xbb\xbf)?\s*+(?:(?P<PHP><\?php\s)|(?P<ColdFusion><cf(?:set|param|include|component|script)\b)"
+    rb"|(?P<JSP_or_ASP><%@\s*+(?:page|language|taglib|webhandler|webservice)\b)"
+    rb"|(?P<CGI>#![\w/ ]{1,40}?(?:perl|python|ruby)(?=[\s\S]{0,4000}?(?:\bcgi\b|content-type:))))"
 )
-
-_PRIVATE_FIELD: Final = (
-    r'(?i)"(?:(?P<credential>(?:hashed_?)?pass(?:word|wd)(?:_?hash|_?digest)?|ssn|social_?security\w{0,10})'
-    r'":\s*"[^"\s*]{4,}"|(?P<detail>birth_?(?:date|day)|date_?of_?birth|dob|\w{0,10}salary|iban)'
-    r'":\s*"?[^"\s,}]{0,3}[1-9])'
-)
-_PASSWORD_LABEL: Final = r'(?i)"(?:password|\W?(?:redacted|filtered|hidden)\W?)"$'  # noqa: S105
-_NAME_FIELD: Final = r'(?i)"(?:(?:first|last|full|sur|user)?_?name|login|user|employee)":\s*"[^"]'
-_OWN_ADDRESS: Final = r'(?i)"(?:work|user|private)?_?e?[_-]?mail(?:_?address)?":\s*"([\w.+-]+@[\w.-]+)"'
-_RECORDS_SAMPLE: Final = 200
-"""The number of fields from which a list is judged."""
+_SAMPLE_FILE: Final = (".txt", ".md", ".phps")
+"""The types under which a site publishes code on purpose."""
 
 
 def has_headers(rule: HttpRule, response: WebResponse) -> bool:
@@ -277,41 +267,15 @@ def find_cookie_faults(response: WebResponse) -> str | None:
     return " ".join(faults) or None
 
 
-def find_personal_records(response: WebResponse) -> str | None:
-    """Return evidence if a JSON list has private fields, or the email addresses of users or of outsiders.
+def find_source_code(response: WebResponse) -> str | None:
+    """Return evidence if the body starts like a program that the server should have run.
 
-    A site publishes its own addresses on purpose, as in a list of its shops.
+    An application that names a file in `Content-Disposition`, as a Git host does, hands it out on purpose.
     """
-    if private := list_private_fields(response):
-        return f"The response lists records with the field {private[0]}."
-    outsiders: dict[str, str] = {}
-    for match in _PERSONAL_FIELD.finditer(response.text) if _RECORDS_START.match(response.body) else ():
-        password, field, address = match.groups("")
-        is_outsider = not is_under(response.url.host, address.partition("@")[2].lower())
-        is_second = is_outsider and outsiders.setdefault(field, address) != address
-        if password or is_second or response.url.path.rstrip("/").endswith("/users"):
-            return f"The response lists records with the field {password or field}."
-    return None
-
-
-def list_private_fields(response: WebResponse) -> list[str]:
-    """Return the fields that make a JSON list a certain leak, such as the salaries of people.
-
-    One such detail is not enough without the people's own email addresses. Job offers have salaries too, and
-    a club publishes its players' birth dates.
-    """
-    body = response.body
-    if not _RECORDS_START.match(body):
-        return []
-    matches = list(islice(find_all(_PRIVATE_FIELD, body, _PASSWORD_LABEL), _RECORDS_SAMPLE))
-    fields = sorted({(match[1] or match[2]).decode() for match in matches})
-    addresses = [match[1] for match in islice(find_all(_OWN_ADDRESS, body), _RECORDS_SAMPLE)]
-    has_own_addresses = 2 * len(set(addresses)) > len(addresses)
-    has_names = find(_NAME_FIELD, body) is not None
-    kinds = {"salary" if "salary" in name.lower() else name for name in fields}
-    if len(kinds) > 1 or any(match[1] for match in matches):
-        return fields if has_names or has_own_addresses else []
-    return fields if has_own_addresses and (has_names or b'"title"' not in body) else []
+    is_offered = "content-disposition" in response.headers or response.url.path.endswith(_SAMPLE_FILE)
+    if response.status != 200 or is_offered or not (match := _SOURCE_START.match(response.body)):
+        return None
+    return f"The response is the source of a {str(match.lastgroup).replace('_', ' ')} program."
 
 
 def list_tokens(rule: HttpRule, response: WebResponse) -> Iterator[gitleaks.Token]:
@@ -359,6 +323,8 @@ _DETECTORS: Final = {
     "cookies": find_cookie_faults,
     "mixed": find_mixed_script,
     "records": find_personal_records,
+    "tables": find_personal_table,
+    "source": find_source_code,
     "env": find_exposed_env,
     "git": find_exposed_git,
     "listing": find_listing,

@@ -17,6 +17,7 @@ from runlane.scanning.probes.web_site import (
     Site,
     choose_control,
     report,
+    report_page,
     try_path,
 )
 from runlane.scanning.probes.web_witness import Page, Witness, describe_directory, request_page
@@ -127,7 +128,7 @@ async def _recheck(site: Site, check: Check, url: Url) -> bool:
     if page is not None and MASK in str(url) and page.status not in (404, 410):
         # Without its token, the URL can confirm the finding, but not refute it.
         return bool(await report(site, check, page))
-    return page is not None and await report(site, check, page) is not None
+    return page is not None and await report_page(site, check, page) is not None
 
 
 async def _confirm(site: Site, check: Check, url: Url, finding: str) -> bool:

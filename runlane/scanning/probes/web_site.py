@@ -20,6 +20,7 @@ from runlane.scanning.probes.page_secrets import (
     list_candidates,
     list_secrets,
 )
+from runlane.scanning.probes.personal_records import is_certain_leak
 from runlane.scanning.probes.proofs import prove_http
 from runlane.scanning.probes.redirects import follow_redirects
 from runlane.scanning.probes.resolver import DnsLookupError, Resolver
@@ -34,10 +35,9 @@ from runlane.scanning.probes.web import (
 from runlane.scanning.probes.web_detectors import (
     find_listing,
     find_match,
-    list_private_fields,
     shows_product,
 )
-from runlane.scanning.probes.web_witness import Witness, describe_page, request_page
+from runlane.scanning.probes.web_witness import Page, Witness, describe_page, request_page
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import Check, HttpRule, Proof, compile_pattern
 from runlane.scanning.tools.finding_identity import (
@@ -59,6 +59,7 @@ PLAIN_GET: Final = HttpRule()
 _UNKNOWN_HOST: Final = "runlane.invalid"
 _GZIP_START: Final = b"\x1f\x8b"
 _TAG: Final = re.compile(rb"<[!A-Za-z]")
+_CONTENT_DETECTORS: Final = (None, "tokens", "tables", "source")
 _SERIOUS: Final = ("high", "critical")
 _MAX_REUSED_BYTES: Final = 1024 * 1024
 _PROCESS_KEY: Final = secrets.token_hex()
@@ -125,6 +126,8 @@ class Site:
     """The findings from `find_known_secrets`, which wait for `emit_held`."""
     unfinished: set[str] = field(default_factory=set)
     """The checks that may have missed a moved secret or a rotated file, and so can prove no fix."""
+    guessed_pages: dict[Url, None] = field(default_factory=dict)
+    """The pages that a guess has found, and whose links the crawl has yet to follow."""
     listings: dict[Url, None] = field(default_factory=dict)
     """The directories that list their files."""
     files: list[tuple[Url, dict[str, object]]] = field(default_factory=list)
@@ -313,12 +316,12 @@ async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -
     rules = [
         (check, rule)
         for check, rule in site.rules.items()
-        if (rule.applies_to == "pages" and not (is_guess and rule.detector not in (None, "tokens")))
+        if (rule.applies_to == "pages" and not (is_guess and rule.detector not in _CONTENT_DETECTORS))
         or _is_also_at(rule, page)
     ]
     # An exposed file is one finding whatever secrets it holds. Its record has their digests.
     is_exposed_file = False
-    for check, rule in sorted(rules, key=lambda each: (each[0].possible, not each[1].paths)):
+    for check, rule in sorted(rules, key=lambda each: _rank(*each)):
         with site.job.omissions.isolate(check.id):
             if check.finds_secrets:
                 if not is_exposed_file:
@@ -329,13 +332,32 @@ async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -
                     site.unfinished.add(check.id)
                 continue
             mark = _identify(check, rule, page, evidence)
-            if is_exposed_file and rule.paths:
+            if is_exposed_file and _finds_files(rule):
                 site.reported.add(mark)
             elif mark not in site.reported:
                 path = f"{url.path}?{url.query}".rstrip("?")
-                await (try_path(site, check, "/", path) if rule.paths else report(site, check, page))
+                await (try_path(site, check, "/", path) if rule.paths else report_page(site, check, page))
             is_exposed_file |= _is_exposed_file(check, rule, page)
     find_known_secrets(site, page)
+
+
+def _rank(check: Check, rule: HttpRule) -> tuple[bool, ...]:
+    """Order the checks so that a file is reported by the one that says the most about it."""
+    return check.possible, not rule.paths, not _finds_files(rule)
+
+
+def _finds_files(rule: HttpRule) -> bool:
+    return bool(rule.paths) or rule.detector == "source"
+
+
+async def report_page(site: Site, check: Check, page: WebResponse) -> bool | None:
+    """Like `report`. A login is not missing if only the job's own credentials have opened the page."""
+    rule = site.rules[check]
+    if check.lacks_login and site.client.select_headers(site.root) and find_match(rule, page):
+        if (anonymous := await site.get(page.url, rule, is_anonymous=True)) is None:
+            return None
+        page = anonymous
+    return await report(site, check, page)
 
 
 def _is_also_at(rule: HttpRule, page: WebResponse) -> bool:
@@ -348,7 +370,7 @@ def _is_also_at(rule: HttpRule, page: WebResponse) -> bool:
 def _has_own_finding(file: WebResponse) -> bool:
     """Return whether a built-in check reports a response as an exposed file, even if the job lacks it."""
     return any(
-        (file.url.path.endswith(tuple(rule.paths)) or _is_also_at(rule, file))
+        (file.url.path.endswith(tuple(rule.paths)) or _is_also_at(rule, file) or rule.detector == "source")
         and _is_exposed_file(check, rule, file)
         and find_match(rule, file)
         for check in builtin_checks().values()
@@ -357,7 +379,7 @@ def _has_own_finding(file: WebResponse) -> bool:
 
 
 def _is_exposed_file(check: Check, rule: HttpRule, match: WebResponse) -> bool:
-    return bool(rule.paths) and not PAGE_START.match(match.body[:4_096]) and check.severity in _SERIOUS
+    return _finds_files(rule) and not PAGE_START.match(match.body[:4_096]) and check.severity in _SERIOUS
 
 
 def _may_be_rotated(site: Site, check: Check, file: WebResponse) -> bool:
@@ -549,7 +571,18 @@ async def _try_url(site: Site, check: Check, directory: str, path: str) -> bool 
         known = (page for each in site.applications.values() for page in (each.front, each.missing) if page)
         if all(page.response.body != response.body for page in known):
             await check_page(site, response, is_guess=True)
+            if path != "/" and path.endswith("/"):
+                note_guess(site, Page(response, describe_page(response, url)))
     return await report(site, check, response)
+
+
+def note_guess(site: Site, page: Page) -> None:
+    """Have a guessed page crawled, unless the site shows such a page for any path."""
+    response, known = page.response, site.applications.values()
+    is_catch_all = any(each.missing and each.missing.description == page.description for each in known)
+    if response.status == 200 and response.is_html and not is_catch_all:
+        site.remember(response)
+        site.guessed_pages[response.url] = None
 
 
 def _is_download(site: Site, check: Check, url: Url) -> bool:
@@ -641,7 +674,7 @@ async def report(site: Site, check: Check, response: WebResponse, summary: str |
         if check.finds_unclaimed_site:
             aliases, addresses = await site.find_provider()
             fields["claimable"] = aliases[:1] or addresses
-        if rule.detector == "records" and list_private_fields(response):
+        if rule.detector in ("records", "tables") and is_certain_leak(response):
             fields["verdict"] = None
         await site.record(check, response.url, summary or evidence, prove_http(check, response), **fields)
         return True

@@ -39,6 +39,7 @@ from runlane.scanning.probes.web_site import (
     Unanswered,
     check_page,
     find_known_secrets,
+    note_guess,
     request_again,
     run_check,
     try_path,
@@ -378,13 +379,15 @@ async def _crawl(site: Site, survey: _Survey, *, is_checked: bool) -> None:
         crawler = survey.crawler = Crawler(site.client, site.job.options, visit, site.responses)
         await crawler.run()
     if is_checked:
-        await _crawl_listings(site, survey)
+        await _crawl_guesses(site, survey)
 
 
-async def _crawl_listings(site: Site, survey: _Survey) -> None:
-    """Crawl the listings that checks have found, so that they give the same findings as linked ones."""
+async def _crawl_guesses(site: Site, survey: _Survey) -> None:
+    """Crawl the listings and pages that checks have found, so that they give the findings of linked ones."""
     if crawler := survey.crawler:
         await crawler.read_listings(site.listings)
+        guessed, site.guessed_pages = site.guessed_pages, {}
+        await crawler.read_guesses(guessed)
         site.listings |= dict.fromkeys(crawler.listings)
         site.note(crawler.problem)
 
@@ -471,7 +474,7 @@ async def _check_subdirectories(site: Site, survey: _Survey) -> list[str]:
 async def _check_directories(site: Site, survey: _Survey, checked: list[str], limit: int) -> None:
     """Check the directories that are not yet in `checked`, including those that their listings reveal."""
     while True:
-        await _crawl_listings(site, survey)
+        await _crawl_guesses(site, survey)
         new = sorted(site.directories.keys() - set(checked), key=lambda path: (path.count("/"), path))
         if not (paths := new[: limit - len(checked)]):
             return
@@ -571,6 +574,8 @@ async def _recognize(site: Site, directory: str, parent: str, *, is_guess: bool)
     front = await Page.follow(site.client, index)
     if is_guess and (outer.has_backend(front) or await front.has_twin(site.client, url)):
         return None
+    if is_guess:
+        note_guess(site, front)
     missing = await request_page(site.client, choose_missing(url), is_entry=True)
     if missing is None or (missing.response.inconclusive and missing.response.status != 500):
         site.is_interrupted = True

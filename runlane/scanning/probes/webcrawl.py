@@ -241,6 +241,11 @@ class Crawler:
         self._found.update(new)
         await self._crawl([Link(url, "link", depth=1, is_trusted=True, is_guess=True) for url in new], 1)
 
+    async def read_guesses(self, urls: Iterable[Url]) -> None:
+        """Continue after `run` with pages that a guess has found, as if the front page linked to them."""
+        links = [Link(url, "link", is_trusted=True, is_guess=True) for url in urls]
+        await self._crawl(list(self._take_new(links, 1)), 1)
+
     async def _crawl(self, level: list[Link], depth: int) -> None:
         postponed: list[Link] = []
         while level or postponed:

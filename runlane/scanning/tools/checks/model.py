@@ -73,6 +73,7 @@ class HttpRule(_Section):
     absent: str | None = None
     detector: (
         Literal["env", "git", "listing", "headers", "password", "cookies", "mixed", "records", "tokens"]
+        | Literal["tables", "source"]
         | Literal["traversal", "bypass", "parameters", "copies", "scripts", "openapi", "mcp"]
         | None
     ) = None

@@ -618,6 +618,19 @@ nginx, serving files:
     twin/admin/index.html: <title>Shop admin</title><form><input type="password"></form>
     twin/config.json: '{"showPassword": true, "secret": ""}'
 
+nginx, serving programs and exports:
+  needs: nginx
+  ports: [80]
+  weak: [records-table-no-auth, source-code-served]
+  run: nginx -p $DIR -c nginx.conf -e stderr
+  files:
+    nginx.conf: |
+      daemon off; pid pid; user root; events {}
+      http { server { access_log off; index index.html index.php; «¦location ~ \.(php|csv)$ { return 401; }» } }
+    html/index.html: <title>Shop</title><link rel=preload href=/orders.csv>
+    html/admin/index.php: "<?php\nrequire 'cart.inc';"
+    html/orders.csv: "name;email\nAna;ana@one.test\nBo;bo@two.test\n"
+
 nginx, serving repositories:
   needs: hg svn nginx
   ports: [80]

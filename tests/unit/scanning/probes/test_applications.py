@@ -343,7 +343,8 @@ async def test_one_crawl_gives_the_urls_and_feeds_the_checks(proxy: Proxy) -> No
     requests, records, done = await count_requests(proxy, "linked", report_urls=True)
     urls, crawl = await run_job(webcrawl.run_job, proxy.target("linked"))
 
-    assert [each for each in records if "check" not in each] == urls
+    *linked, guessed = (each for each in records if "check" not in each)
+    assert (linked, guessed["url"]) == (urls, f"{proxy.target('linked')['url']}billing/admin/")
     assert done.coverage["crawl"] == crawl.coverage
     assert "exposed-sql-dump" in {each.get("check") for each in records}
     # The witnesses of the site and of the finding's directory must be current.

@@ -11,5 +11,5 @@ tested_with: nginx
 possible: true
 http:
   paths: [/users, /api/users, /api/v1/users]
-  also_at: 'json'
+  also_at: 'json|^\s*(\[\s*\{|\{\s*")'
   detector: records
