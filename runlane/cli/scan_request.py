@@ -23,7 +23,7 @@ from runlane.core.csv_tables import MalformedTable
 from runlane.core.errors import Invalid
 from runlane.core.hosts import MAX_NETWORK_ADDRESSES, format_endpoint
 from runlane.core.severities import RecordSeverity
-from runlane.core.text_files import decode_text
+from runlane.core.text_files import WINDOWS_WESTERN, decode_text
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.reports.baseline import Baseline
 from runlane.reports.formats import ReportFormat
@@ -211,7 +211,7 @@ def _parse_lists[T](values: Sequence[str], parse: Callable[[str], T]) -> list[T]
         if not (value == "-" or value.startswith(("@", "/", "./")) or is_list_name or os.path.isfile(value)):
             parsed += map(parse, _split_commas([value]))
             continue
-        if not (is_list_name or value.startswith(("@", "/", "./"))) and _is_host(value):
+        if not (is_list_name or value.startswith(("@", "/", "./"))) and _is_entry(value, parse):
             raise _usage(
                 f"{value!r} is both a host and a file in this folder. Write @{value} for the file. "
                 "For the host, rename the file or run the command in another folder."
@@ -229,9 +229,10 @@ def _parse_lists[T](values: Sequence[str], parse: Callable[[str], T]) -> list[T]
     return parsed
 
 
-def _is_host(text: str) -> bool:
-    with suppress(Invalid):
-        return bool(parse_target(text, ALL_NETWORKS))
+def _is_entry(text: str, parse: Callable[[str], object]) -> bool:
+    """Return whether an argument is valid without its file. Any word but `localhost` is a file's name."""
+    with suppress(CommandError):
+        return bool(re.match(r"[^/]*[.:]|localhost\b", text) and list(map(parse, _split_commas([text]))))
     return False
 
 
@@ -252,7 +253,7 @@ def _read_list(value: str, name: str) -> str:
             data = file.read(MAX_LIST_BYTES + 1)
         if len(data) > MAX_LIST_BYTES:
             raise _usage(f"Cannot read {name}: it has more than {MAX_LIST_BYTES} bytes. Split it up.")
-        return decode_text(data, errors="strict")
+        return decode_text(data, legacy=WINDOWS_WESTERN, errors="strict")
     except OSError as error:
         raise _usage(f"Cannot read {name}: {error.strerror}. Check the path.") from error
     except UnicodeDecodeError as error:

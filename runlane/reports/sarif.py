@@ -11,12 +11,14 @@ from runlane.core.hosts import format_endpoint
 from runlane.inventory.lists.queries import Finding
 from runlane.reports.model import FINDING_FIELDS, Report
 from runlane.scanning.tools.finding_identity import identify_path
+from runlane_sdk._values.text import shorten
 
 _SCHEMA: Final = "https://docs.oasis-open.org/sarif/sarif/v2.1.0/errata01/os/schemas/sarif-schema-2.1.0.json"
 _LEVELS: Final = {"critical": "error", "high": "error", "medium": "warning", "low": "note", "info": "note"}
 _SCORES: Final = {"critical": "9.5", "high": "8.0", "medium": "5.5", "low": "2.0", "info": "0.0"}
 """SARIF has only three levels, so consumers derive the severity from a score in the matching CVSS range."""
 
+MAX_RULE_DESCRIPTION: Final = 1_024
 MAX_RULE_TAGS: Final = 10
 """GitHub shows this many, and rejects a log in which a rule has more than 20."""
 MAX_GITHUB_RESULTS: Final = 25_000
@@ -55,11 +57,13 @@ def build_sarif(report: Report) -> dict[str, object]:
 def _rule(finding: Finding) -> dict[str, object]:
     weaknesses = (f"external/cwe/{cwe.lower()}" for cwe in finding.cwe)
     tags = list(dict.fromkeys(("security", *weaknesses, *finding.tags)))[:MAX_RULE_TAGS]
+    description = finding.description or finding.name
+    uncut = [description] if description[MAX_RULE_DESCRIPTION:] else []
     return {
         "id": finding.check_id,
         "shortDescription": {"text": finding.name},
-        "fullDescription": {"text": finding.description or finding.name},
-        "help": {"text": "\n".join([finding.remediation or finding.name, *finding.reference_urls])},
+        "fullDescription": {"text": shorten(description, MAX_RULE_DESCRIPTION, "…")},
+        "help": {"text": "\n".join([*uncut, finding.remediation or finding.name, *finding.reference_urls])},
         "defaultConfiguration": {"level": _LEVELS[finding.severity]},
         "properties": {"tags": sorted(tags), "security-severity": _SCORES[finding.severity]},
     }

@@ -3,6 +3,7 @@
 Source: event bridge specification, "Lanes" and "What leaves the platform"; Standard Webhooks.
 """
 
+import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -103,17 +104,30 @@ class Ticket:
     """Where people open it, if that is not `url`."""
 
 
+UNIQUE_KEY: Final = "[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+
+
 @dataclass(frozen=True, slots=True)
 class KnownTicket:
     """What Runlane knows about a finding and its ticket when it starts a delivery attempt."""
 
     key: str | None = None
     url: str | None = None
+    link: str | None = None
     updated_at: datetime | None = None
     attempted_at: datetime | None = None
     """The first earlier attempt that may have created a ticket without learning its key."""
     is_needed: bool | None = None
     """Whether this finding, or another with the same ticket, still needs a fix. None if it is gone."""
+
+    def is_same(self, ticket: Ticket) -> bool:
+        """Return whether the ticket with this key is still the stored one.
+
+        The integration may have been pointed at another repository, which uses the same numbers. But a site
+        can be reached under two URLs, and a UUID outlasts the renaming of its team.
+        """
+        is_unique = re.fullmatch(UNIQUE_KEY, ticket.key) is not None
+        return is_unique or ticket.url == self.url or (ticket.link or ticket.url) == (self.link or self.url)
 
 
 class Preset(StrEnum):

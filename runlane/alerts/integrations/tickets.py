@@ -16,7 +16,7 @@ from sqlalchemy import func, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.alerts.integrations.deliveries import insert_message
-from runlane.alerts.integrations.model import TICKET_KINDS, IntegrationKind, KnownTicket, Ticket
+from runlane.alerts.integrations.model import TICKET_KINDS, UNIQUE_KEY, IntegrationKind, KnownTicket, Ticket
 from runlane.alerts.integrations.secrets import IntegrationRef
 from runlane.alerts.integrations.service import IntegrationRow, get_integration, list_all_integrations
 from runlane.alerts.integrations.transports.jira import is_gateway
@@ -80,28 +80,33 @@ WHERE i.workspace_id = $1 AND i.deleted_at IS NULL ORDER BY i.name
 _BEGIN_ATTEMPT: Final = f"""
 UPDATE tickets own SET attempted_at = coalesce(attempted_at, clock_timestamp())
 WHERE workspace_id = $1 AND integration_id = $2 AND subject = $3
-RETURNING key, url, updated_at, old.attempted_at, (
+RETURNING key, url, link, updated_at, old.attempted_at, (
   SELECT bool_or(v.{IS_OPEN}) FROM {WITH_FINDINGS}
   WHERE t.integration_id = $2 AND (t.subject = $3 OR t.key = own.key)) AS is_needed
 """
 
-_REPLACE: Final = """
-UPDATE tickets SET key = $4, url = $5, state = 'open', updated_at = '-infinity', handled_closure = NULL,
-  retest = NULL
-WHERE workspace_id = $1 AND integration_id = $2 AND subject = $3 AND url IS DISTINCT FROM $5
+# Compare `KnownTicket.is_same`.
+_IS_SAME: Final = f"""t.key = u.key
+  AND (u.key ~ '^{UNIQUE_KEY}$' OR t.url = u.url OR coalesce(t.link, t.url) = coalesce(u.link, u.url))"""
+
+_REPLACE: Final = f"""
+UPDATE tickets t SET key = u.key, url = u.url, link = u.link, state = 'open', updated_at = '-infinity',
+  handled_closure = NULL, retest = NULL
+FROM (VALUES ($4::text, $5::text, $6::text)) AS u (key, url, link)
+WHERE t.workspace_id = $1 AND t.integration_id = $2 AND t.subject = $3 AND ({_IS_SAME}) IS NOT TRUE
 """
 
 # Some trackers count whole seconds. In a tie, a ticket that was reopened does not return to its old closure.
 # A ticket whose reason changes to a fix reports that fix, even if it keeps the time of its closure.
-_STORE_VERSIONS: Final = """
+_STORE_VERSIONS: Final = f"""
 UPDATE tickets t SET updated_at = u.updated_at, closed_at = u.closed_at, checked_at = clock_timestamp(),
   state = CASE WHEN u.closed_at IS NULL THEN 'open' ELSE 'closed' END, unfixed_reason = u.unfixed_reason,
-  link = u.link,
+  url = u.url, link = u.link,
   handled_closure = CASE WHEN t.unfixed_reason IS NULL OR u.unfixed_reason IS NOT NULL OR u.closed_at IS NULL
                          THEN t.handled_closure END
 FROM unnest($3::text[], $4::text[], $5::timestamptz[], $6::timestamptz[], $7::text[], $8::text[])
   AS u (key, url, updated_at, closed_at, unfixed_reason, link)
-WHERE t.workspace_id = $1 AND t.integration_id = $2 AND t.key = u.key AND t.url = u.url
+WHERE t.workspace_id = $1 AND t.integration_id = $2 AND {_IS_SAME}
   AND t.updated_at <= u.updated_at
   AND (t.state = 'open' AND t.updated_at = u.updated_at AND t.handled_closure = u.closed_at) IS NOT TRUE
 """
@@ -175,7 +180,7 @@ async def request_ticket(
     if not link and finding.status not in OPEN_STATUSES:
         detail = f"The finding's status is {finding.status}, so it needs no ticket. Reopen it first."
         raise Conflict(detail, code="ticket.not_needed")
-    details = {"key": _parse_link(integration, link.strip())} if link else {}
+    details = _parse_link(integration, link.strip()) if link else {}
     ref, subject = IntegrationRef(workspace_id, integration.id), names.vulnerability_subject(finding_id)
     await get_integration(conn, ref, lock=True)
     statement = insert(tickets).values(**asdict(ref), subject=subject)
@@ -184,7 +189,7 @@ async def request_ticket(
         statement.on_conflict_do_update(index_elements=["integration_id", "subject"], set_={"error": None}),
     )
     await queue_message(conn, ref, TICKET_REQUESTED, finding, details)
-    value = " ".join([integration.name, *details.values()])
+    value = f"{integration.name} {details.get('key', '')}".rstrip()
     await record_audit(
         conn, audit, AuditEntry(AuditAction.FINDING_TICKET, workspace_id, subject, ordinal=None, value=value)
     )
@@ -206,20 +211,24 @@ def _choose_tracker(trackers: Sequence[IntegrationRow], wanted: str | None) -> I
     return require_found(chosen, "tracker", wanted, hint)
 
 
-def _parse_link(integration: IntegrationRow, link: str) -> str:
-    """Return the key of the ticket that a user named. It must be where the integration creates its own."""
+def _parse_link(integration: IntegrationRow, link: str) -> dict[str, str]:
+    """Return the `key` of the ticket that a user named. It must be where the integration creates its own.
+
+    If only the tracker knows where that is, the result has the link's `site` too.
+    """
     config = {name: str(value).rstrip("/") for name, value in integration.config.items()}
     if integration.kind is IntegrationKind.JIRA:
-        site = "https?://[^/]+" if is_gateway(config["url"]) else re.escape(config["url"])
+        site = "https?://(?P<site>[^/]+)" if is_gateway(config["url"]) else re.escape(config["url"])
         example, before = f"{config['project']}-12", f"{site}/browse/"
         key = f"{re.escape(config['project'])}-"
     elif integration.kind is IntegrationKind.LINEAR:
-        example, before, key = "ENG-12", "https?://[^/]+/[^/]+/issue/", "[A-Z][A-Z0-9_]{0,20}-"
+        example, before, key = "ENG-12", "https?://(?P<site>[^/]+/[^/]+)/issue/", "[A-Z][A-Z0-9_]{0,20}-"
     else:
         example, before, key = "12", f"#|https?://.+/{re.escape(config['repository'])}/issues/", ""
-    pattern = f"(?:{before})?({key}[1-9][0-9]{{0,8}})(?:[/?#].*)?"
+    pattern = f"(?:{before})?(?P<key>{key}[1-9][0-9]{{0,8}})(?:[/?#].*)?"
     if found := re.fullmatch(pattern, link, re.ASCII | re.IGNORECASE):
-        return found[1].upper()
+        named_site = found.groupdict().get("site")
+        return {"key": found["key"].upper()} | ({"site": f"{named_site.lower()}/"} if named_site else {})
     place = config.get("repository") or config.get("project") or integration.name
     detail = f"{link!r} is not a ticket of {place}. Give its URL, or a key such as {example}."
     raise Invalid(detail, code="ticket.link", fields={"link": detail})
@@ -257,7 +266,8 @@ async def end_attempt(
     values = {"error": error} | ({} if may_exist else {"attempted_at": None})
     await query.execute(conn, update(tickets).filter_by(**asdict(ref), subject=subject).values(values))
     if ticket:
-        await conn.execute(_REPLACE, ref.workspace_id, ref.integration_id, subject, ticket.key, ticket.url)
+        identity = (ticket.key, ticket.url, ticket.link)
+        await conn.execute(_REPLACE, ref.workspace_id, ref.integration_id, subject, *identity)
         await store_versions(conn, ref, [ticket])
 
 

@@ -35,13 +35,18 @@ def list_members(as_json: JsonFlag = False) -> None:
 @app.command("invite")
 def invite(
     email: Annotated[str, typer.Argument(help="Email address.")],
-    group: GroupOption = "viewers",
+    group: Annotated[
+        str | None, typer.Option(help="Permission group name. Default: viewers, or the renewed invitation's.")
+    ] = None,
     projects: Projects = None,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Create or renew an invitation and print its link."""
     with open_client() as client:
+        if group is None:
+            groups = {row["name"]: row["group"] for row in get_field(client.get(PATH), "items", list[Json])}
+            group = str(groups.get(email.strip().lower(), "viewers"))
         result = client.post(
             PATH, {"email": email, "group": group, "projects": projects or None, "reason": reason}
         )

@@ -31,8 +31,9 @@ def has_left_sql(address: str, host: str) -> str:
     An alias stores no addresses, so it has those on which its latest port scans found open ports.
     """
     return f"""(CASE WHEN {host}.addresses <> '{{}}' THEN {address} = ANY ({host}.addresses) ELSE EXISTS (
-  SELECT FROM ports own WHERE own.workspace_id = {host}.workspace_id AND own.asset_id = {host}.id
-    AND own.address = {address} AND own.missed = 0 AND own.closed_at IS NULL {AS_LOOKUP}) END IS NOT TRUE)"""
+  SELECT FROM ports open_port WHERE open_port.address = {address}
+    AND (open_port.workspace_id, open_port.asset_id) = ({host}.workspace_id, {host}.id)
+    AND open_port.missed = 0 AND open_port.closed_at IS NULL {AS_LOOKUP}) END IS NOT TRUE)"""
 
 
 def ended_recently_sql(location: str) -> str:

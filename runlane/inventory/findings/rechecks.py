@@ -19,6 +19,7 @@ from ipaddress import ip_address
 from typing import Any, Final, NamedTuple, Self
 from uuid import UUID
 
+from runlane.core.hosts import is_under
 from runlane.core.names import IMPORT_KIND, MANUAL_TOOL
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import locks, query
@@ -270,8 +271,9 @@ def _get_references(finding: _Finding, coverage: CheckCoverage) -> Sequence[str]
 
 
 def _find_remaining_references(finding: _Finding, coverage: CheckCoverage) -> list[str]:
-    """Return the finding's claimable names to which the host still refers."""
-    return sorted(set(finding.claimable).intersection(_get_references(finding, coverage) or ()))
+    """Return the finding's claimable names to which, or below which, the host still refers."""
+    references = _get_references(finding, coverage) or ()
+    return sorted(name for name in finding.claimable if any(is_under(each, name) for each in references))
 
 
 def _is_selected(finding: _Finding, job: MergeJob, options: Mapping[str, Any]) -> bool:

@@ -96,12 +96,12 @@ async def follow_name(resolver: Resolver, host: str) -> tuple[list[str], tuple[s
     return [name for name in aliases if not is_under(name, domain)], await resolver.addresses(host)
 
 
-async def is_claimable(resolver: Resolver, name: str) -> bool:
-    """Return whether a stranger could create a missing name, at a provider or by registering its domain."""
+async def find_claimable(resolver: Resolver, name: str) -> str | None:
+    """Return what a stranger could get of a missing name: itself at a provider, or its whole domain."""
     if any(is_under(name.lower(), suffix) for suffix in _SELF_SERVICE_DOMAINS):
-        return True
+        return name.lower()
     domain = find_registered_domain(name)
-    return domain is not None and await resolver.records(domain, "SOA") is None
+    return domain if domain and await resolver.records(domain, "SOA") is None else None
 
 
 async def check_targets(
@@ -124,9 +124,9 @@ async def check_targets(
             if not await resolver.addresses(host):
                 chain = await find_dangling_alias(resolver, host) or [host]
                 is_free = await resolver.records(chain[-1], "A") is None
-                state = "dangling" if is_free and await is_claimable(resolver, chain[-1]) else "stale"
-                if state == "dangling":
-                    claimable.add(chain[-1].lower())
+                if name := await find_claimable(resolver, chain[-1]) if is_free else None:
+                    claimable.add(name)
+                state = "dangling" if name else "stale"
                 reason = "NXDOMAIN" if is_free else "no address"
                 found[f"{state}-{kind}"].append(f"{kind.upper()} {' -> '.join(chain)} ({reason})")
         except DnsLookupError as error:

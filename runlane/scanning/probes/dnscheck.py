@@ -150,13 +150,9 @@ class _NameChecker:
         if chain is None and _SINKHOLES.issuperset(await self._resolver.addresses(self._host)):
             return None
         evidence = f"{' -> '.join(chain)} (NXDOMAIN)" if chain else None
-        is_claimable = chain is not None and await dns_targets.is_claimable(self._resolver, chain[-1])
-        if chain and is_claimable:
-            self.claimable.add(chain[-1].lower())
-        return {
-            "dangling-cname": evidence if is_claimable else None,
-            "stale-cname": None if is_claimable else evidence,
-        }
+        if name := await dns_targets.find_claimable(self._resolver, chain[-1]) if chain else None:
+            self.claimable.add(name)
+        return {"dangling-cname": evidence if name else None, "stale-cname": None if name else evidence}
 
     async def check_addresses(self, _: list[str]) -> CheckResults | None:
         # A worker in an internal network asks internal DNS. An alias is reported at its target.

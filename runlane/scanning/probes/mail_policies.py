@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from runlane.core.hosts import MalformedHost, normalize_name
 from runlane.scanning.probes.certificate_checks import check_certificate, has_name
-from runlane.scanning.probes.dns_targets import MAX_TARGETS, find_registered_domain, is_claimable
+from runlane.scanning.probes.dns_targets import MAX_TARGETS, find_claimable, find_registered_domain
 from runlane.scanning.probes.job import EgressDenied, ProbeJob, ProbeTarget
 from runlane.scanning.probes.network_checks import CheckResults
 from runlane.scanning.probes.proofs import join_command, prove_http
@@ -109,8 +109,8 @@ class _SpfEvaluation:
             is_nested = kind in ("include", "redirect")
             included = select_spf(await self.resolver.texts(target)) if is_nested else []
             is_missing = not included and await self.resolver.records(target, "A") is None
-            if is_missing and qualifier == "+" and await is_claimable(self.resolver, target):
-                self.claimable.add(target)
+            if is_missing and qualifier == "+" and (free := await find_claimable(self.resolver, target)):
+                self.claimable.add(free)
                 return "+", f"{domain} has the term {term}, a name that anyone can register."
             self.missing += [target] if is_missing and kind != "ptr" else []
             if len(self.missing) > _MAX_VOID_LOOKUPS:
@@ -184,8 +184,8 @@ async def check_dkim(job: ProbeJob, resolver: Resolver, host: str, claimable: se
         try:
             records, target = await resolver.resolve_texts(name)
             is_missing = not records and target != name and await resolver.records(target, "TXT") is None
-            if is_missing and await is_claimable(resolver, target):
-                claimable.add(target)
+            if is_missing and (free := await find_claimable(resolver, target)):
+                claimable.add(free)
                 found["dkim-claimable-key"].append(f"{name} is an alias of {target} (NXDOMAIN).")
             for record in records:
                 for check, fault in _find_key_faults(record):

@@ -48,6 +48,8 @@ class PageChecks:
         self._scripts: dict[str, Url] = {}
         """One script on each of these hosts."""
         self._claims: dict[str, Proof | None] = {}
+        self._free_domains: dict[str, str] = {}
+        """What a stranger would register to get a script's host, unless that is only an alias."""
 
     def add(self, response: WebResponse) -> None:
         url, page = response.url, replace(response.url, query="")
@@ -100,7 +102,7 @@ class PageChecks:
     def describe_finding(self, page: Url) -> dict[str, object]:
         """Return the fields of a page's finding about claimable scripts."""
         hosts = (host for host, proof in self._claims.items() if proof and page in self._script_hosts[host])
-        return {"claimable": sorted(hosts)}
+        return {"claimable": sorted({self._free_domains.get(host, host) for host in hosts})}
 
     def list_owned_hosts(self) -> list[str]:
         """Return the hosts of the site's scripts that were looked up, and that nobody else can claim."""
@@ -146,10 +148,11 @@ class PageChecks:
             if await resolver.addresses(host):
                 return await self._prove_missing_bucket(self._scripts[host])
             name = (await dns_targets.find_dangling_alias(resolver, host) or [host])[-1]
-            if await resolver.records(name, "A") is not None or not await dns_targets.is_claimable(
-                resolver, name
-            ):
+            is_missing = await resolver.records(name, "A") is None
+            if not (free := await dns_targets.find_claimable(resolver, name) if is_missing else None):
                 return None
+            if name == host:
+                self._free_domains[host] = free
             proof = prove_lookup(*log[-1])
             # Nobody can register a name under `.corp`, and a resolver without the internet knows no name.
             return proof if await resolver.records(name.rpartition(".")[2], "SOA") else None

@@ -78,6 +78,7 @@ _SEVERITY_NAMES: Final = {
     "none": "info",
     "moderate": "medium",
 }
+_REFERENCE: Final = r'https?://[^\s"<>]*[^\s"<>,;.]'
 _PLACEHOLDERS: Final = frozenset({"-", "--", "–", "—", "?", "n/a", "#n/a", "na", "none", "null", "unknown"})
 """What people write into an optional cell that has no value."""
 
@@ -143,13 +144,33 @@ def read_finding(values: Mapping[str, str], warn: Warn) -> RawRecord:
         **{key: _fit_evidence(values.get(key, "")) for key in ("evidence", "reproduction", "remediation")},
         **{key: values.get(key) for key in ("discriminator", "cvss_vector")},
         "verdict": values.get("verdict", "").lower() or None,
-        "references": re.findall(r"https?://[^\s\"<>]*[^\s\"<>,;.]", values.get("references", "")),
-        "cve": re.findall("CVE-[0-9]{4}-[0-9]+", values.get("cve", "").upper()),
-        "cwe": [f"CWE-{number}" for number in re.findall("[1-9][0-9]*", values.get("cwe", ""))],
+        "references": re.findall(_REFERENCE, re.sub("[,;](?=https?://)", " ", values.get("references", ""))),
+        "cve": _read_cves(values.get("cve", ""), warn),
+        "cwe": _read_cwes(values.get("cwe", "")),
         "cvss_score": _read_score(values.get("cvss_score", ""), warn),
-        "tags": values.get("tags", "").replace(",", " ").split(),
+        "tags": re.findall(r"[^\s,;]+", values.get("tags", "")),
         **_read_location(values, warn),
     }
+
+
+def split_locations(text: str) -> list[str]:
+    """Return the URLs or the hosts in a cell. A space or a comma can also be a part of one URL."""
+    parts = re.split(r"[,;]?\s+" if "?" in text else r"[,;]?\s+|[,;]", text.strip(" ,;"))
+    are_urls = all(re.match("(?i)https?://", each) for each in parts)
+    return parts if are_urls or all(re.fullmatch(r"[\w-]+[.:][\w.:-]+", each) for each in parts) else [text]
+
+
+def _read_cves(text: str, warn: Warn) -> list[str]:
+    found = re.findall(r"(?i)CVE[\W_]{0,3}([0-9]{4})[\W_]{1,3}([0-9]+)", text)  # Documents have other dashes.
+    if text and not found:
+        warn(describe_omission("CVE", text, "Use the form CVE-2021-44228."))
+    return [f"CVE-{year}-{number}" for year, number in found]
+
+
+def _read_cwes(text: str) -> list[str]:
+    """Return the CWEs in a list. Beside words, a number counts only after `CWE` or at an entry's start."""
+    start = r"(?i)(?:CWE[\W_]{0,3}|^|[,;/\n] *)" if re.search("[A-Za-z]", text) else r"\b"
+    return [f"CWE-{number}" for number in re.findall(rf"{start}([1-9][0-9]*)", text)]
 
 
 def _read_severity(text: str) -> str | None:
@@ -199,7 +220,8 @@ def _read_port(text: str, warn: Warn) -> tuple[int | None, str | None]:
 
 
 def _read_location(values: Mapping[str, str], warn: Warn) -> RawRecord:
-    text = values.get("location", "")
+    if split_locations(text := values.get("location", ""))[1:]:
+        raise _invalid("location", text, "Add one finding for each location.")
     try:
         if text.lower().startswith(("http://", "https://")):
             parse_sent_url(text)

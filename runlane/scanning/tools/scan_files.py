@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from functools import partial
 from itertools import islice
@@ -20,6 +20,7 @@ from runlane.core.addresses import parse_address
 from runlane.core.csv_tables import MalformedTable
 from runlane.core.errors import Invalid, TooLarge
 from runlane.core.hosts import MalformedHost, is_under, normalize_host, normalize_name
+from runlane.core.redaction.scrub import scrub_text
 from runlane.core.table_dates import AmbiguousDate, DateOrder, find_order, read_date
 from runlane.core.text_files import WINDOWS_WESTERN, decode_text
 from runlane.scanning.tools import RECORD_PARSERS, manual_findings
@@ -110,7 +111,7 @@ class ScanFile:
 
     @property
     def warnings(self) -> dict[str, int]:
-        """The number of unreadable optional values, whose records were kept, grouped like `rejected`."""
+        """The unreadable optional values and the gaps that the scanner reports, grouped like `rejected`."""
         return self._locate(self._omitted)
 
     def warn(self, line: int, message: str) -> None:
@@ -207,12 +208,14 @@ def _read_csv(text: str, date_order: DateOrder | None) -> ScanFile:
         raise _malformed(error.line, str(error)) from error
     order = date_order or find_order(values["date"] for _, values in rows if values and "date" in values)
     for line, values in rows:
-        with file.reading(line):
-            if values is None:
-                raise MalformedRecord(
-                    "The row has more cells than the header. Quote text that has a delimiter."
-                )
-            file.add_manual_finding(values, line, _read_row_date(file, line, values.get("date"), order))
+        for location in manual_findings.split_locations((values or {}).get("location", "")):
+            with file.reading(line):
+                if values is None:
+                    raise MalformedRecord(
+                        "The row has more cells than the header. Quote text that has a delimiter."
+                    )
+                time = _read_row_date(file, line, values.get("date"), order)
+                file.add_manual_finding(values | {"location": location}, line, time)
     return file
 
 
@@ -230,6 +233,9 @@ def _read_row_date(file: ScanFile, line: int, text: str | None, order: DateOrder
         ) from error
     if time is None:
         file.warn(line, manual_findings.describe_omission("date", text, "Use YYYY-MM-DD."))
+    elif time > datetime.now(UTC) + timedelta(days=1):
+        file.warn(line, manual_findings.describe_omission("date", text, "It lies in the future."))
+        return None
     return time
 
 
@@ -406,7 +412,14 @@ def _read_nmap(text: str) -> ScanFile:
         elif element.tag == "os" and element.find("osmatch") is not None:
             with file.reading(parser.line):
                 raise SkippedRecord("Guesses of the operating system are not imported.")
-        elif element.tag == "host" and ancestors and _has_responded(element):
+        elif element.tag == "finished" and element.get("exit") == "error":
+            cause = scrub_text(element.get("errormsg", "")[:1000])
+            file.warn(parser.line, f"nmap stopped with the error {cause!r:.200}, so results may be missing.")
+        elif element.tag == "host" and element.get("timedout") == "true":
+            file.warn(
+                parser.line, "nmap gave up on a host, so the file lacks its ports. Raise --host-timeout."
+            )
+        if element.tag == "host" and ancestors and _has_responded(element):
             with suppress(MalformedRecord):  # Its ports have been rejected with this reason.
                 file.entries.append(_read_nmap_host(element, ancestors[0]))
 

@@ -324,7 +324,8 @@ def _read_csv(text: str, errors: list[LineError]) -> Iterator[tuple[int, str, li
     header = _find_target_header(text)
     try:
         for row in _read_target_rows(text, header) if header else read_rows(text):
-            if not row.cells[0].startswith("#"):
+            is_number = header and re.fullmatch(r"# ?[0-9]+", row.cells[0])
+            if is_number or not row.cells[0].startswith("#"):
                 with _collect_error(row.line, errors):
                     entries = _read_named_cells(row, header) if header else _read_bare_cells(row)
                     yield from ((row.line, value, tags) for value, tags in entries)

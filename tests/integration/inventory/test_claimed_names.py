@@ -9,6 +9,7 @@ import pytest
 import pytest_asyncio
 
 from runlane.bridge.bus.audit import AuditContext
+from runlane.core.hosts import is_under
 from runlane.db.connection import Record
 from runlane.inventory.findings.lifecycle import FindingStatus
 from runlane.inventory.findings.triage import update_findings
@@ -70,6 +71,12 @@ def build_references(label: str) -> dict[str, Reference]:
             "dangling-cname", names("CNAME a.lapsed.example."), names("CNAME own.azurewebsites.net.")
         ),
         "mx": Reference("dangling-mx", mail("MX 2 mx.lapsed.example."), mail()),
+        "sibling": Reference(
+            "dangling-mx", mail("MX 2 mx1.lapsed.example."), mail(), mail("MX 2 mx2.lapsed.example.")
+        ),
+        "cdn": Reference(
+            "claimable-script", page("a.lapsed.example"), page("lab.test"), page("b.lapsed.example")
+        ),
         "spf": Reference(
             "spf-allows-anyone", mail('TXT "v=spf1 include:lapsed.example -all"'), mail('TXT "v=spf1 -all"')
         ),
@@ -134,10 +141,13 @@ async def test_only_removing_the_reference_verifies_and_a_takeover_waits_for_the
     await estate.change({label: each.weak for label, each in CASES.items()})
     assert get_statuses(await scan_after(estate, 1)) == dict.fromkeys(CASES, "open")
 
-    # The migration recovers the same names for the findings of earlier versions.
+    # For the findings of earlier versions, the migration recovers the names in the evidence.
     reported = await pool.fetch(CLAIMABLE)
     await pool.execute("UPDATE finding_locations SET claimable = '{}'")
     await pool.execute(MIGRATION["CLAIMABLE_NAMES"])
+    for (_, [recovered]), (_, [name]) in zip(await pool.fetch(CLAIMABLE), reported, strict=True):
+        assert recovered == name or (name == "lapsed.example" and is_under(recovered, name))
+    await scan_after(estate, 1)
     assert await pool.fetch(CLAIMABLE) == reported
 
     estate.other_zones = CLAIMED

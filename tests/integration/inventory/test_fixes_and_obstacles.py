@@ -197,6 +197,7 @@ OBSTACLES: dict[str, tuple[Weakness, Host]] = {
     "connections-reset": (ENV, web("reset_timedout_connection on; return 444;")),
     "log-rotated": (LOG, EMPTY_LOG),
     "only-top-folder-hidden": (TREE, web("autoindex on;", {**INVOICES, "uploads/index.html": "Files"})),
+    "subfolder-fails": (TREE, web("location /uploads/invoices/ { return 503; }", INVOICES)),
     "api-starting": (SEARCH, search("{}")),
     "power-cut": (ENV, SWITCHED_OFF),
     "redis-full": (REDIS, Host([full_redis])),

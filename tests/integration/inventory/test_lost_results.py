@@ -8,6 +8,7 @@ import pytest
 from runlane.cli.errors import ExitCode
 from runlane.cli.scan import exit_code
 from runlane.core.errors import Invalid
+from runlane.inventory.findings.locations import has_left_sql
 from runlane.inventory.lists.check_states import CheckState, load_checks
 from runlane.registry.inspection.step_states import load_run_states
 from runlane.registry.lifecycle.status_text import describe_step
@@ -244,3 +245,28 @@ async def test_migration_subscribes_chats_but_not_webhooks_to_claims(merge_harne
         "hook": new,
         "other": ["asset.discovered"],
     }
+
+
+async def test_skipped_site_may_hide_findings(merge_harness):
+    job = merge_harness.job(Category.HTTP_PROBE, {"url": "http://db.lab.test/", "status": 200})
+
+    summary = (await merge_harness.merge(Category.HTTP_PROBE, job)).summaries[job.job_id]
+
+    assert summary.outside_hosts == {"db.lab.test": 1}
+
+
+async def test_alias_has_left_each_address_on_which_it_has_no_open_port(merge_harness):
+    await merge_harness.merge(Category.PORTS_SCANNER, merge_harness.job(Category.PORTS_SCANNER, PORT))
+    await merge_harness.pool.execute("UPDATE assets SET addresses = '{}'")
+    statement = f"""SELECT array_agg({has_left_sql("own.address", "a")})
+      FROM assets a, unnest('{{127.7.0.3, 127.7.0.4}}'::inet[]) AS own (address) WHERE a.id = $1"""  # noqa: S608
+
+    assert await merge_harness.pool.fetchval(statement, merge_harness.asset_id) == [False, True]
+
+
+async def test_long_description_is_whole_only_in_the_help_of_sarif(caller, importer):
+    await importer.run(f"Title,Severity,Host,Description\nA,low,a.test,{'word ' * 400}end".encode())
+
+    [rule] = (await caller.http.get("/v1/report?format=sarif")).json()["runs"][0]["tool"]["driver"]["rules"]
+
+    assert (len(rule["fullDescription"]["text"]) <= 1_024, "word end" in rule["help"]["text"]) == (True, True)

@@ -231,6 +231,8 @@ class FakeLinear(FakeTracker):
             # The newest state comes first, whatever its position.
             states = [{"id": "newest", "position": 2.0}, {"id": variables["type"], "position": 1.0}]
             return reply({"data": {"workflowStates": {"nodes": [] if self.is_hidden else states}}})
+        if "issueCreate" in query and self.has(variables["input"]["id"]):
+            return reply({"errors": [{"message": "conflict", "extensions": {"code": "INPUT_ERROR"}}]}, 400)
         for name, handler in (
             ("issueCreate", self._create),
             ("issueUpdate", self._update),

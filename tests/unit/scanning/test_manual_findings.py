@@ -195,3 +195,54 @@ def test_other_unicode_spellings_give_the_same_finding() -> None:
 
     assert decomposed == composed
     assert composed[0].cvss_score == 7.5
+
+
+@pytest.mark.parametrize(
+    ("column", "cell", "field", "expected"),
+    [
+        ("CVE", "cve\u20112021\u201144228; CVE 2020-1938", "cve", {"CVE-2021-44228", "CVE-2020-1938"}),
+        ("CWE", "CWE-79, 80 (OWASP A03:2021)", "cwe", {"CWE-79", "CWE-80"}),
+        ("CWE", "79 80", "cwe", {"CWE-79", "CWE-80"}),
+        ("Tags", "pci; external,eu", "tags", {"pci", "external", "eu"}),
+        (
+            "References",
+            "http://a.test/1,2;https://b.test/",
+            "references",
+            {"http://a.test/1,2", "https://b.test/"},
+        ),
+    ],
+)
+def test_list_in_a_cell(column, cell, field, expected):
+    [finding] = read(f'{HEADER},{column}\nA,low,a.test,"{cell}"'.encode())
+
+    assert set(getattr(finding, field)) == expected
+
+
+@pytest.mark.parametrize(
+    ("cell", "hosts"),
+    [
+        ("https://a.test/in, https://b.test/in", ["a.test", "b.test"]),
+        ("https://a.test/?x=1\nhttps://b.test/", ["a.test", "b.test"]),
+        ("a.test:22;b.test", ["a.test", "b.test"]),
+        ("https://a.test/my file.pdf", ["a.test"]),
+        ("https://a.test/go?to=1,https://b.test/", ["a.test"]),
+    ],
+)
+def test_row_gives_a_finding_for_each_of_its_locations(cell, hosts):
+    assert [each.host for each in read(f'{HEADER}\nA,low,"{cell}"'.encode())] == hosts
+
+
+@pytest.mark.parametrize(
+    ("content", "warning"),
+    [
+        (f"{HEADER},CVE\nA,low,a.test,Log4Shell", "The CVE 'Log4Shell' is invalid"),
+        (f"{HEADER},Date\nA,low,a.test,2962-03-01", "It lies in the future"),
+        ('<nmaprun><host timedout="true"/></nmaprun>', "nmap gave up on a host"),
+        ('<nmaprun><runstats><finished exit="error" errormsg="No route"/></runstats></nmaprun>', "No route"),
+    ],
+)
+def test_what_is_left_out_is_named(content, warning):
+    file = read_scan_file(content.encode())
+
+    assert [warning in each for each in file.warnings] == [True]
+    assert not any(each.observed_at for each in file.entries)

@@ -43,7 +43,7 @@ RECHECKS_PER_SYNC: Final = 10
 """Tickets that are read one by one, which finds deletions and whatever a list of changes left out."""
 
 _LEAST_RECENTLY_CHECKED: Final = f"""
-SELECT t.key, t.url FROM {tickets.WITH_FINDINGS}
+SELECT t.key, t.url, t.link FROM {tickets.WITH_FINDINGS}
 WHERE t.workspace_id = $1 AND t.integration_id = $2 AND v.{IS_OPEN}
   AND t.checked_at < clock_timestamp() - interval '1 hour'
 ORDER BY t.checked_at LIMIT {RECHECKS_PER_SYNC}
@@ -96,11 +96,11 @@ async def _read(pool: Pool, ref: IntegrationRef, tracker: Tracker, since: dateti
     async for page in tracker.list_changed(since):
         async with pool.acquire() as conn:
             await tickets.store_versions(conn, ref, page)
-    for key, url in await pool.fetch(_LEAST_RECENTLY_CHECKED, ref.workspace_id, ref.integration_id):
+    for key, url, link in await pool.fetch(_LEAST_RECENTLY_CHECKED, ref.workspace_id, ref.integration_id):
         row = update(tables.tickets).filter_by(**asdict(ref), key=key, url=url)
         async with pool.acquire() as conn:  # First, so that a ticket that cannot be read blocks no other.
             await query.execute(conn, row.values(checked_at=query.clock_timestamp()))
-        ticket = await get_known(tracker, KnownTicket(key, url))
+        ticket = await get_known(tracker, KnownTicket(key, url, link))
         async with pool.acquire() as conn:
             if ticket:
                 await tickets.store_versions(conn, ref, [ticket])

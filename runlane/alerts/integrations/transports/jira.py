@@ -29,14 +29,17 @@ DONE_CATEGORY: Final = "done"
 _Label = Annotated[str, StringConstraints(pattern=r"^[!-~]{1,255}$")]
 _Key = Annotated[str, StringConstraints(pattern=r"^[A-Z][A-Z0-9_]{1,20}-[0-9]{1,18}$")]
 _FIELDS: Final = ("status", "resolution", "description", "updated", "statuscategorychangedate")
+_IN_ENGLISH: Final = {"Accept-Language": "en", "X-Force-Accept-Language": "true"}
+"""Otherwise Jira translates the names of statuses and resolutions for the token's owner."""
 _UNAUTHORIZED: Final = 401
 _REFUSED_LOGINS: Final = ("AUTHENTICATED_FAILED", "AUTHENTICATION_DENIED")
 _UNFIXED_NAMES: Final = {
     UnfixedReason.NOT_PLANNED: re.compile(
         r"won.?t (do|fix)|will not (do|fix)|not planned|declined|rejected|cancell?ed|abandoned|incomplete"
-        r"|cannot reproduce|not a bug|known error"
+        r"|cannot reproduce|not a bug|known error|invalid|obsolete|deferred|out of scope|not applicable"
+        r"|false positive|risk accepted|accepted risk|(works )?as (designed|intended|expected)|by design"
     ),
-    UnfixedReason.DUPLICATE: re.compile(r"duplicated?"),
+    UnfixedReason.DUPLICATE: re.compile(r"dupli[ck]at[eo]?d?|duplicado|doublon"),
     UnfixedReason.INACTIVE: re.compile(r"stale|inactive|timed out"),
 }
 """Jira has no types of resolutions, so these are the usual names of those that are not a fix."""
@@ -98,7 +101,7 @@ class JiraTracker:
 
     def __init__(self, client: AsyncClient, at: datetime, config: JiraConfig, secrets: JiraSecrets) -> None:
         basic = base64.b64encode(f"{config.email}:{secrets.token}".encode()).decode()
-        headers = {"Authorization": f"Basic {basic}", "Accept": "application/json"}
+        headers = {"Authorization": f"Basic {basic}", "Accept": "application/json", **_IN_ENGLISH}
         self._client = TrackerClient(
             client, at, headers, (secrets.token, basic), _to_result, _is_login_refused
         )

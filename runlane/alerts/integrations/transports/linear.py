@@ -7,6 +7,7 @@ Source: Linear GraphQL API.
 """
 
 import re
+from collections import Counter
 from collections.abc import AsyncGenerator, Mapping
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -144,6 +145,8 @@ class LinearTracker:
         headers = {"Authorization": secrets.token}
         self._client = TrackerClient(client, at, headers, (secrets.token,), _to_result, _has_errors)
         self._config = config
+        self._trashed = Counter[str]()
+        """By a finding's marker, how many of its issues `find` has seen in the trash."""
 
     async def get(self, key: str) -> Ticket | None:
         """Return the issue with this UUID, or with an identifier such as `ENG-12`."""
@@ -154,7 +157,16 @@ class LinearTracker:
         return next((_ticket(issue) for issue in page.nodes if not issue.trashed), None)
 
     async def find(self, finding: TicketContent, attempted_at: datetime | None) -> Ticket | None:
-        return await self.get(self._id(finding.marker))
+        # An issue in the trash keeps its ID, so its successor gets the next one.
+        while (page := await self._search({"id": {"eq": self._issue_id(finding)}})).nodes:
+            if not page.nodes[0].trashed:
+                return _ticket(page.nodes[0])
+            self._trashed[finding.marker] += 1
+        return None
+
+    def _issue_id(self, finding: TicketContent) -> str:
+        trashed = self._trashed[finding.marker]
+        return self._id(f"{finding.marker}/{trashed}" if trashed else finding.marker)
 
     async def list_changed(self, since: datetime) -> AsyncGenerator[list[Ticket]]:
         # A search in a team that the key cannot see finds nothing. Every team has a completed state.
@@ -178,7 +190,7 @@ class LinearTracker:
 
     async def open(self, finding: TicketContent) -> Ticket:
         issue = {
-            "id": self._id(finding.marker),
+            "id": self._issue_id(finding),
             "teamId": str(self._config.team_id),
             "title": finding.title,
             "description": finding.markdown,

@@ -241,12 +241,9 @@ def clean_url(url: str) -> str:
 
 
 async def get_known(tracker: Tracker, known: KnownTicket) -> Ticket | None:
-    """Return a stored ticket's current version, or None if it is missing.
-
-    The URL must match too, because the integration may since have been pointed at another repository.
-    """
+    """Return a stored ticket's current version, or None if it is missing."""
     ticket = await tracker.get(known.key) if known.key else None
-    return ticket if ticket and ticket.url == known.url else None
+    return ticket if ticket and known.is_same(ticket) else None
 
 
 def _build_content(message: OutboundMessage, at: datetime) -> TicketContent:
@@ -267,7 +264,10 @@ def _build_content(message: OutboundMessage, at: datetime) -> TicketContent:
 async def _sync_ticket(tracker: Tracker, message: OutboundMessage, finding: TicketContent) -> Ticket | None:
     """Create, link, close or reopen the finding's ticket, and return it if there is one."""
     payload = message.body.get("payload", {})
-    ticket = await _locate(tracker, message, finding, payload.get("key"))
+    if key := payload.get("key"):
+        ticket: Ticket | None = await _get_linked(tracker, key, payload.get("site"))
+    else:
+        ticket = await _locate(tracker, message, finding)
     if ticket is None:
         return None
     kind, is_new = message.type, finding.event_marker in ticket.body
@@ -292,14 +292,17 @@ async def _sync_ticket(tracker: Tracker, message: OutboundMessage, finding: Tick
     return await tracker.get(ticket.key) or ticket
 
 
-async def _locate(
-    tracker: Tracker, message: OutboundMessage, finding: TicketContent, linked_key: str | None
-) -> Ticket | None:
+async def _get_linked(tracker: Tracker, key: str, site: str | None) -> Ticket:
+    """Return the ticket that a user has named. `site` is the start of the URL that they gave."""
+    if (ticket := await tracker.get(key)) is None:
+        raise DeliveryRejected(f"The tracker has no ticket {key}. Link another one.")
+    if site and not (ticket.link or ticket.url).lower().partition("://")[2].startswith(site):
+        raise DeliveryRejected(f"The link leads to {site}, which is not this tracker. Link another ticket.")
+    return ticket
+
+
+async def _locate(tracker: Tracker, message: OutboundMessage, finding: TicketContent) -> Ticket | None:
     """Return the ticket that a message is about, and create it if the message calls for that."""
-    if linked_key:
-        if ticket := await tracker.get(linked_key):
-            return ticket
-        raise DeliveryRejected(f"The tracker has no ticket {linked_key}. Link another one.")
     known = message.known or KnownTicket()
     if ticket := await get_known(tracker, known):
         if known.updated_at and ticket.updated_at < known.updated_at:
@@ -309,6 +312,6 @@ async def _locate(
         return ticket
     if message.type in _CREATING:
         return await tracker.open(finding)
-    if known.key:
-        raise DeliveryRejected(f"The tracker no longer shows {known.url}. Create or link another ticket.")
+    if url := known.key and (known.link or known.url):
+        raise DeliveryRejected(f"The tracker no longer shows {url}. Create or link another ticket.")
     return None

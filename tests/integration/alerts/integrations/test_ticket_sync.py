@@ -23,7 +23,7 @@ from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.api_resources import insert_findings
 from tests.support.bus.delivery_harness import DeliveryHarness, open_delivery_harness
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, receiver
-from tests.support.bus.trackers import CONFIGS, KINDS, TRACKERS, FakeTracker, now
+from tests.support.bus.trackers import CONFIGS, JIRA_GATEWAY, KINDS, TRACKERS, FakeTracker, now
 from tests.support.registry.sweep_harness import open_sweep_harness
 from tests.support.scanner.leaky_site import open_site
 from tests.support.scanner.worker_harness import WorkerHarness
@@ -462,3 +462,47 @@ async def test_closure_that_is_no_fix_keeps_the_finding_open_and_tells_its_assig
     tracker.issues[0].reason, tracker.issues[0].updated_at = "completed", now()
     await team.sync()
     assert await team.retests() == 1
+
+
+async def use_gateway(team):
+    await team.harness.pool.execute(
+        "UPDATE integrations SET config = config || jsonb_build_object('url', (config ->> 'url') || $1)",
+        JIRA_GATEWAY,
+    )
+
+
+@pytest.mark.parametrize("team", [IntegrationKind.JIRA, IntegrationKind.LINEAR], indirect=True)
+async def test_ticket_is_followed_to_its_new_url(team):
+    await team.request()
+    if team.tracker.issues[0].labels == ["ENG-1"]:
+        team.tracker.issues[0].labels = ["SEC-1"]  # The team has another key.
+    else:
+        await team.harness.pool.execute("UPDATE tickets SET url = 'https://acme.atlassian.test/browse/SEC-1'")
+        await use_gateway(team)
+
+    await team.tracker.close()
+    await team.harness.pool.execute("UPDATE tickets SET checked_at = checked_at - interval '2 hours'")
+    await team.sync()
+
+    ticket = await team.ticket()
+    assert (await team.retests(), ticket["state"], ticket["url"][-6:]) == (1, "closed", "/SEC-1")
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+@pytest.mark.parametrize(
+    ("team", "link"),
+    [
+        (IntegrationKind.JIRA, "https://{}.atlassian.test/browse/SEC-1?from=mail"),
+        (IntegrationKind.LINEAR, "https://linear.test/{}/issue/ENG-1/title"),
+    ],
+    indirect=["team"],
+)
+async def test_link_to_another_site_is_not_taken_for_the_own_ticket(team, link, is_own):
+    if "atlassian" in link:
+        await use_gateway(team)
+    await team.request()
+
+    await team.request(team.other_id, link=link.format("Acme" if is_own else "acme-vendor"))
+
+    ticket = await team.ticket(team.other_id)
+    assert (bool(ticket["url"]), "is not this tracker" in str(ticket["error"])) == (is_own, not is_own)

@@ -55,7 +55,8 @@ async def test_cli_changes_apply_to_an_open_session_and_are_published(
             return result.out
 
         team = json.loads(await run('api PUT permission-groups -f name=team -F permissions=["runs:read"]'))
-        link = await run("admin member invite Bo@Acme.test --group team")
+        await run("admin member invite Bo@Acme.test --group team")
+        link = await run("admin member invite BO@acme.test")  # A renewal keeps the group.
         assert "bo@acme.test\tteam\tinvited" in await run("admin member list")
         assert [await follow(browser, link) for _ in range(2)] == [200, 401]
         await run("admin member invite bo@acme.test", ExitCode.REFUSED)

@@ -12,7 +12,8 @@ import orjson
 import pytest
 from httpx2 import AsyncClient
 
-from runlane.alerts.integrations.model import TEST_EVENT, TRIAGED, IntegrationKind, KnownTicket
+from runlane.alerts.integrations.model import TEST_EVENT, TRIAGED, IntegrationKind, KnownTicket, UnfixedReason
+from runlane.alerts.integrations.transports import jira, linear
 from runlane.alerts.integrations.transports.formatting import format_literal
 from runlane.alerts.integrations.transports.registry import build_transports
 from runlane.alerts.integrations.transports.tickets import DETECTED, REOPENED, RESOLVED
@@ -64,7 +65,8 @@ class TrackerHarness:
         outbound = replace(message(event_type, number, FINDING, **payload), known=self.known)
         result = await transport.send(self.client, self.endpoint(), outbound, AT)
         if ticket := result.ticket:
-            self.known = replace(self.known, key=ticket.key, url=ticket.url, updated_at=ticket.updated_at)
+            self.known = replace(self.known, key=ticket.key, url=ticket.url, link=ticket.link)
+            self.known = replace(self.known, updated_at=ticket.updated_at)
         elif result.status != 200:
             self.known = replace(self.known, attempted_at=datetime.now(UTC))
         return result
@@ -345,8 +347,8 @@ async def test_untrusted_resource_id_cannot_inject_into_the_search_query() -> No
             client, endpoint, OutboundMessage(FINDING, DETECTED, body), AT
         )
 
-    [jira] = seen
-    assert orjson.loads(jira.body)["jql"].count('"') == 4
+    [search] = seen
+    assert orjson.loads(search.body)["jql"].count('"') == 4
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -384,3 +386,43 @@ async def test_jira_behind_the_gateway_links_to_its_site_and_keeps_the_stored_ur
         "https://acme.atlassian.test/browse/SEC-1",
     )
     assert (ticket.closed_at is not None, ticket.unfixed_reason) == (True, None)
+
+
+async def test_missing_ticket_behind_the_gateway_is_named_by_its_link():
+    async with open_tracker(IntegrationKind.JIRA) as harness:
+        harness.url += JIRA_GATEWAY
+        await harness.send(DETECTED)
+        harness.tracker.delete()
+
+        with pytest.raises(DeliveryRejected, match=r"shows https://acme\.atlassian\.test/browse/SEC-1"):
+            await harness.send(RESOLVED)
+
+
+async def test_linear_issue_in_the_trash_gets_one_successor():
+    async with open_tracker(IntegrationKind.LINEAR) as harness:
+        await harness.send(DETECTED)
+        harness.tracker.delete()
+        for _ in range(2):  # The second attempt has not heard of the first one's result.
+            harness.known = KnownTicket()
+            assert (await harness.send(DETECTED, 1)).status == 200
+
+    assert [each.is_trashed for each in harness.tracker.issues] == [True, False]
+
+
+@pytest.mark.parametrize(("completed_on", "reason"), [(1, UnfixedReason.INACTIVE), (2, None)])
+def test_linear_issue_is_inactive_only_until_a_person_completes_it(completed_on, reason):
+    times = dict.fromkeys(("createdAt", "updatedAt", "autoClosedAt"), "2030-01-01T00:00:00Z")
+    fields = {"id": FINDING, "url": "https://linear.test/", "state": {"type": "completed"}}
+    issue = linear._Issue.model_validate(
+        times | fields | {"completedAt": f"2030-01-0{completed_on}T00:00:00Z"}
+    )
+
+    assert linear._ticket(issue).unfixed_reason is reason
+
+
+@pytest.mark.parametrize(
+    ("name", "is_fix"),
+    [("Risk Accepted", False), ("Works as Designed", False), ("Duplikat", False), ("Patched", True)],
+)
+def test_jira_resolution_is_a_fix_unless_it_is_known_not_to_be(name, is_fix):
+    assert (jira._read_reason(name) is None) is is_fix

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from runlane.cli.errors import CommandError
-from runlane.cli.scan_request import _parse_lists
+from runlane.cli.scan_request import _parse_exclusion, _parse_lists, _parse_target
 from runlane.scanning.tools.targets import FileFormat, read_targets
 
 CLEAN = "value,tags\nshop.example.test,prod eu\n127.40.0.32/28,lab\n"
@@ -19,6 +19,7 @@ TABLES = [
     f"\ufeffsep=;\n{CLEAN.replace(',', ';')}",
     '"Tags","Owner","Host name"\n"prod eu","Ana","shop.example.test"\n"lab","","127.40.0.32/28"',
     CLEAN.replace("value,tags", "target,environment"),
+    "No,Host,Tags\n#1,shop.example.test,prod eu\n#2,127.40.0.32/28,lab\n",
 ]
 
 
@@ -78,3 +79,31 @@ def test_name_of_both_a_host_and_a_file_is_refused(tmp_path: Path, monkeypatch: 
         _parse_lists(["@shop.example.com", "./shop.example.com", "hosts.txt", "targets"], str)
         == ["a.test"] * 4
     )
+
+
+@pytest.mark.parametrize(
+    ("name", "parse"),
+    [
+        ("localhost", _parse_target),
+        ("shop.example.com:8443", _parse_target),
+        ("shop.example.com/partners", _parse_target),
+        ("a.example.com,b.example.com", _parse_target),
+        ("*.pay.example.com", _parse_exclusion),
+        (":22", _parse_exclusion),
+    ],
+)
+def test_no_form_of_entry_is_replaced_by_a_file(tmp_path, monkeypatch, name, parse):
+    monkeypatch.chdir(tmp_path)
+    for file in (tmp_path / name, tmp_path / "lists/prod.hosts"):
+        file.parent.mkdir(exist_ok=True)
+        file.write_text("a.test")
+
+    with pytest.raises(CommandError, match="both a host and a file"):
+        _parse_lists([name], parse)
+    assert _parse_lists(["lists/prod.hosts"], parse) == [parse("a.test")]
+
+
+def test_list_in_the_encoding_of_windows_is_read(tmp_path):
+    (tmp_path / "hosts.csv").write_bytes("Host;Title\na.test;Schwäche".encode("cp1252"))
+
+    assert _parse_lists([str(tmp_path / "hosts.csv")], str) == ["a.test"]
