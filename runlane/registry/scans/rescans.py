@@ -29,6 +29,7 @@ from runlane.inventory.findings.lifecycle import CauseKind, FindingStatus, NotSe
 from runlane.inventory.findings.transitions import apply_causes
 from runlane.inventory.findings.triage import UNCHECKABLE
 from runlane.inventory.lists.queries import Finding, get_finding
+from runlane.inventory.merging.folding import get_lesser_checks
 from runlane.inventory.targets.selection import selection_from_hosts
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, StepDefinition
@@ -238,9 +239,10 @@ async def _plan_retest(conn: Connection, workspace_id: UUID, finding: Finding) -
             replace(step, step_id=step.tool_name, needs=needs, config=config, condition=Condition.SUCCESS)
         )
     definition = Definition("retest", tuple(steps))
+    covered = [check_id, *sorted(get_lesser_checks(check_id) - {check_id})]
     with suppress(Invalid):  # A tool without this option runs all of its checks.
         no_urls = {"report_urls": False} if known[tool_id].config.get("report_urls") else {}
-        definition = definition.with_config({tool_id: {"only": [check_id], **no_urls}})
+        definition = definition.with_config({tool_id: {"only": covered, **no_urls}})
     name = f"Retest of {finding.check_id} on {finding.host}"
     scan = replace(
         run.scan,

@@ -316,6 +316,9 @@ async def test_every_fix_ends_at_once_when_its_ticket_is_closed(estate: RealEsta
             closure = FixReported(row["id"], CauseKind.TICKET, datetime.now(UTC), by="tracker")
             await transitions.apply_causes(conn, [closure])
             retest = await plan_retest(conn, estate.harness.workspace_id, row["id"])
+        # A missing login includes the application's open metrics, which a login may leave out.
+        checks = retest.definition.steps[-1].config.get("only", ())
+        assert ("metrics-exposed" in checks) == (row["label"] == "password-for-api")
         await estate.start(retest)
     await estate.finish_runs()
 
