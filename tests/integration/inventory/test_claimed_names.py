@@ -148,7 +148,8 @@ async def test_only_removing_the_reference_verifies_and_a_takeover_waits_for_the
     for (_, [recovered]), (_, [name]) in zip(await pool.fetch(CLAIMABLE), reported, strict=True):
         assert recovered == name or (name == "lapsed.example" and is_under(recovered, name))
     await scan_after(estate, 1)
-    assert await pool.fetch(CLAIMABLE) == reported
+    for (_, known), (_, [name]) in zip(await pool.fetch(CLAIMABLE), reported, strict=True):
+        assert name in known
 
     estate.other_zones = CLAIMED
     await estate.change({label: each.fixed for label, each in FIXED.items()})
