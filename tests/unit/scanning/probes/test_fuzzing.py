@@ -359,6 +359,12 @@ WEB_SAMPLES = [
     [HEAD % (b"text/javascript", b""), SCRIPT],
     [HEAD % (b"application/json", b""), b'{"links": [{"href": "/api/a", "method": "POST"}, "/api/b"]}'],
     [HEAD % (b"text/html", b""), PAGE],
+    [
+        HEAD % (b"text/html", b""),
+        b"<table><tr><th>Name<th>Salary<th>Email<tr><td>Ana<td>5000<td>ana@a.test<td><a href=/1/edit>"
+        b"<table><tr><td><input name></table><tr><td>Bo<td>6000<td><a href=mailto:bo>bo@b.test</table>",
+    ],
+    [HEAD % (b"text/csv", b""), b'name;password;email\r\nAna;"a""bcd";ana@a.test\r\nBo;efgh;bo@b.test'],
     [HEAD % (b"text/html; charset=utf-16", b""), PAGE.decode().encode("utf-16")],
     [HEAD % (b"text/html", b"Content-Encoding: gzip\r\n"), gzip.compress(PAGE, mtime=0)],
     [HEAD % (b"text/html", b"Content-Encoding: deflate\r\n"), zlib.compress(PAGE, wbits=-15)],
