@@ -77,7 +77,7 @@ async def test_cli_changes_apply_to_an_open_session_and_are_published(
 
     events = await api.pool.fetch("SELECT type FROM outbox WHERE type ~ '^(member|permission)' ORDER BY id")
     assert [event["type"] for event in events] == [
-        "permission_group.created", "member.invited", "member.invitation.accepted",
+        "permission_group.created", "member.invited", "member.invited", "member.invitation.accepted",
         "permission_group.updated", "member.permissions.updated", "permission_group.deleted",
         "member.removed", "member.invited", "member.invitation.cancelled",
     ]  # fmt: skip
