@@ -42,9 +42,12 @@ class MemberGroup(ReasonRequest):
     group: ShortName = Field(description="The name of a permission group.")
 
 
-class NewInvitation(MemberGroup):
+class NewInvitation(ReasonRequest):
     """A person to invite."""
 
+    group: ShortName | None = Field(
+        None, description="The name of a permission group. Default: viewers, or the renewed invitation's."
+    )
     email: Name
     projects: ProjectNames | None = Field(
         None,

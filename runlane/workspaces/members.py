@@ -296,7 +296,7 @@ async def invite_member(
     conn: Connection,
     workspace_id: UUID,
     email: str,
-    group: str,
+    group: str | None,
     caller: Principal,
     audit: AuditContext,
     project_ids: Collection[UUID] | None = None,
@@ -304,6 +304,7 @@ async def invite_member(
     """Invite an email address to a workspace. An earlier invitation to that address stops working.
 
     `project_ids` limits the member, as in `limit_member`. Without it, a renewed invitation keeps its limit.
+    Without `group` it keeps its group, and a new one is for a viewer.
 
     Raises:
         Invalid: The email address is malformed (`member.email`).
@@ -315,7 +316,7 @@ async def invite_member(
     if previous and previous.status == "active":
         detail = f"'{subject}' is already a member. Change their group or create a sign-in link instead."
         raise Conflict(detail, code="member.duplicate", fields={"email": detail})
-    granted = await find_group(conn, workspace_id, group)
+    granted = await find_group(conn, workspace_id, group or (previous and previous.group) or "viewers")
     caller.require_grantable([*granted.permissions, *(previous.permissions if previous else ())])
     member = await _upsert(conn, workspace_id, subject, granted, issuers)
     if project_ids is not None or previous is None:

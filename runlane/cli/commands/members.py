@@ -44,9 +44,6 @@ def invite(
 ) -> None:
     """Create or renew an invitation and print its link."""
     with open_client() as client:
-        if group is None:
-            groups = {row["name"]: row["group"] for row in get_field(client.get(PATH), "items", list[Json])}
-            group = str(groups.get(email.strip().lower(), "viewers"))
         result = client.post(
             PATH, {"email": email, "group": group, "projects": projects or None, "reason": reason}
         )
