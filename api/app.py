@@ -15,6 +15,7 @@ from api.advisories.routes import router as advisories
 from api.authentication import OPENAPI_PATH, AuthenticationMiddleware
 from api.blackouts.routes import router as blackouts
 from api.connectors.routes import router as connectors
+from api.declarations.routes import router as declarations
 from api.definitions.routes import router as definitions
 from api.events.routes import router as events
 from api.exclusions.routes import router as exclusions
@@ -83,6 +84,7 @@ _ROUTERS: Final = (
     pauses,
     rates,
     exclusions,
+    declarations,
     blackouts,
     inventory,
     ownership,

@@ -30,6 +30,7 @@ TAGS: Final = {
     "pauses": "Temporarily stop dispatching jobs.",
     "rate-limits": "Limits on the packets or requests per second that scans send.",
     "exclusions": "Domains, hosts, networks and ports that must never be scanned.",
+    "declarations": "The ports and sites that are meant to be public.",
     "blackouts": "Time windows in which scanning is not allowed.",
     "workers": "Inspect, drain and revoke scan workers.",
     "inventory": "Hosts, services, URLs, findings and screenshots found by runs.",

@@ -200,6 +200,7 @@ CREATE TABLE asset_services (
     stale_at timestamp with time zone,
     identified_by text,
     tls_not_after text GENERATED ALWAYS AS ((tls ->> 'not_after'::text)) STORED,
+    access text,
     CONSTRAINT asset_services_check CHECK ((first_seen <= last_seen)),
     CONSTRAINT asset_services_port_check CHECK (((port >= 1) AND (port <= 65535))),
     CONSTRAINT asset_services_protocol_check CHECK ((protocol = ANY (ARRAY['tcp'::text, 'udp'::text]))),
@@ -208,6 +209,7 @@ CREATE TABLE asset_services (
 
 ALTER TABLE ONLY asset_services FORCE ROW LEVEL SECURITY;
 COMMENT ON COLUMN asset_services.web_seen_at IS 'Last HTTP response; NULL if there never was one.';
+COMMENT ON COLUMN asset_services.access IS 'What the front page shows to a visitor without credentials.';
 ALTER TABLE ONLY asset_services
     ADD CONSTRAINT asset_services_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY asset_services
@@ -650,6 +652,36 @@ ALTER TABLE dead_letters ENABLE ROW LEVEL SECURITY;
 CREATE POLICY tenant ON dead_letters TO runlane_api USING ((workspace_id = (NULLIF(current_setting('runlane.workspace'::text, true), ''::text))::uuid)) WITH CHECK ((workspace_id = (NULLIF(current_setting('runlane.workspace'::text, true), ''::text))::uuid));
 GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE dead_letters TO runlane_system;
 GRANT SELECT,UPDATE ON TABLE dead_letters TO runlane_api;
+
+-- declarations
+
+CREATE TABLE declarations (
+    id uuid DEFAULT uuidv7() NOT NULL,
+    workspace_id uuid NOT NULL,
+    scope jsonb DEFAULT '{}'::jsonb NOT NULL,
+    network_id uuid,
+    ports text,
+    requires_login boolean NOT NULL,
+    public_paths text[] NOT NULL,
+    reason text,
+    created_by text,
+    created_at timestamp with time zone DEFAULT clock_timestamp() NOT NULL
+);
+
+ALTER TABLE ONLY declarations FORCE ROW LEVEL SECURITY;
+COMMENT ON TABLE declarations IS 'The intended exposure of the hosts of a scope.';
+COMMENT ON COLUMN declarations.ports IS 'The TCP ports that may be open, or none. NULL allows any.';
+ALTER TABLE ONLY declarations
+    ADD CONSTRAINT declarations_pkey PRIMARY KEY (id);
+CREATE INDEX declarations_workspace ON declarations USING btree (workspace_id);
+ALTER TABLE ONLY declarations
+    ADD CONSTRAINT declarations_workspace_id_fkey FOREIGN KEY (workspace_id) REFERENCES workspaces(id) ON DELETE CASCADE;
+ALTER TABLE ONLY declarations
+    ADD CONSTRAINT declarations_workspace_id_network_id_fkey FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks(workspace_id, id);
+ALTER TABLE declarations ENABLE ROW LEVEL SECURITY;
+CREATE POLICY tenant ON declarations TO runlane_api USING ((workspace_id = (NULLIF(current_setting('runlane.workspace'::text, true), ''::text))::uuid));
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE declarations TO runlane_system;
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE declarations TO runlane_api;
 
 -- definition_versions
 
@@ -2713,6 +2745,33 @@ CREATE POLICY tenant_read ON permission_groups FOR SELECT TO runlane_api USING (
 CREATE POLICY tenant_write ON permission_groups TO runlane_api USING ((workspace_id = (NULLIF(current_setting('runlane.workspace'::text, true), ''::text))::uuid)) WITH CHECK ((workspace_id = (NULLIF(current_setting('runlane.workspace'::text, true), ''::text))::uuid));
 GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE permission_groups TO runlane_system;
 GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE permission_groups TO runlane_api;
+
+-- port_decisions
+
+CREATE TABLE port_decisions (
+    id uuid DEFAULT uuidv7() NOT NULL,
+    workspace_id uuid NOT NULL,
+    network_id uuid,
+    host text NOT NULL,
+    port integer NOT NULL,
+    decision text NOT NULL,
+    CONSTRAINT port_decisions_decision_check CHECK ((decision = ANY (ARRAY['public'::text, 'open'::text, 'login'::text, 'closed'::text])))
+);
+
+ALTER TABLE ONLY port_decisions FORCE ROW LEVEL SECURITY;
+COMMENT ON TABLE port_decisions IS 'What a person has said about one port of one host.';
+ALTER TABLE ONLY port_decisions
+    ADD CONSTRAINT port_decisions_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY port_decisions
+    ADD CONSTRAINT port_decisions_workspace_id_host_network_id_port_key UNIQUE NULLS NOT DISTINCT (workspace_id, host, network_id, port);
+ALTER TABLE ONLY port_decisions
+    ADD CONSTRAINT port_decisions_workspace_id_fkey FOREIGN KEY (workspace_id) REFERENCES workspaces(id) ON DELETE CASCADE;
+ALTER TABLE ONLY port_decisions
+    ADD CONSTRAINT port_decisions_workspace_id_network_id_fkey FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks(workspace_id, id) ON DELETE CASCADE;
+ALTER TABLE port_decisions ENABLE ROW LEVEL SECURITY;
+CREATE POLICY tenant ON port_decisions TO runlane_api USING ((workspace_id = (NULLIF(current_setting('runlane.workspace'::text, true), ''::text))::uuid));
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE port_decisions TO runlane_system;
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE port_decisions TO runlane_api;
 
 -- ports
 

@@ -21,12 +21,12 @@ type Tone = Literal["idle", "busy", "good", "warn", "bad", "off", "undone"]
 _STATUSES: dict[Tone, str] = {
     "busy": "queued waiting running in_progress redrive_requested unread new processing syncing snoozed",
     "good": "completed done online ok active resolved delivered redriven ran passed agreed current ingested "
-    "synced loaded checked no_findings recovered",
+    "synced loaded checked no_findings recovered intended",
     "warn": "paused draining lagging timed_out lost missed blocking retry stale returned disputed open "
     "reopened unlisted dangling expiring unreachable moved needs_approval partly_checked partly_failed "
-    "no_response retrying warning undo_held",
+    "no_response retrying warning undo_held cannot_tell",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
-    "expired exploited outdated wrong_clock undo_owed outcome_unknown",
+    "expired exploited outdated wrong_clock undo_owed outcome_unknown port_not_allowed login_missing",
     "undone": "undone",
     "off": "settled cancelled skipped revoked disabled false_positive gone closed deleted excluded released",
 }

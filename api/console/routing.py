@@ -43,7 +43,7 @@ NAVIGATION: Final = {
     ),
     "Targets": ("/targets", "/sources", "/related-domains"),
     "Notifications": ("/notifications",),
-    "Settings": ("/integrations", "/policies", "/members", "/keys", "/advisories"),
+    "Settings": ("/integrations", "/policies", "/exposure", "/members", "/keys", "/advisories"),
     "Health": ("/health",),
 }
 """The pages of each menu entry. The entry opens the first permitted one, and the others are its tabs."""

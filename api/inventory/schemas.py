@@ -25,6 +25,7 @@ from runlane.inventory.lists.queries import (
 )
 from runlane.inventory.sources.marks import HostMark
 from runlane.knowledge.documents.queries import SubjectRow
+from runlane.scanning.tools.intent import Access
 from runlane.workspaces.api_keys import Principal
 
 StatusFilter = Literal["open", "confirmed", "resolved", "closed", "accepted", "false_positive", "any"]
@@ -139,6 +140,7 @@ class EntryFilters(ScopeParams):
     product: SearchText | None = Field(None, description="Part of the service's product or `Server` header.")
     technology: SearchText | None = Field(None, description="Part of a technology's name and version.")
     title: SearchText | None = Field(None, description="Part of the service's page title.")
+    access: Access | None = Field(None, description="`open` for sites that open without a login.")
     mark: HostMark | None = Field(None, description="Filter by a mark that sources gave the host.")
     unowned: bool | None = Field(None, description="The host is in no project.")
 

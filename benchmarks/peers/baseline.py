@@ -1,9 +1,7 @@
 """Running today's benchmark on an earlier commit's product, so that both are measured in one run."""
 
-import os
 import shutil
 import subprocess
-import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -13,7 +11,7 @@ from tests.support.paths import ROOT
 
 
 def run_at(commit: str, arguments: Sequence[str]) -> None:
-    """Print the commit's results. It borrows this environment's libraries, and records nothing here."""
+    """Print the commit's results. It gets an environment of its own, and records nothing here."""
     announce(f"Measuring {commit}")
     with tempfile.TemporaryDirectory(prefix="runlane-baseline-") as name:
         folder = Path(name)
@@ -22,7 +20,7 @@ def run_at(commit: str, arguments: Sequence[str]) -> None:
         shutil.unpack_archive(folder / "source.tar", folder)
         shutil.copytree(ROOT / "benchmarks", folder / "benchmarks", dirs_exist_ok=True)
         (folder / ".tools").symlink_to(ROOT / ".tools")
-        environment = os.environ | {"PYTHONPATH": os.pathsep.join((name, str(folder / "sdk")))}
-        command = [sys.executable, "-m", "benchmarks.peers", *arguments, "--against="]
-        subprocess.run(command, cwd=folder, env=environment, check=True)
+        subprocess.run(["sh", "dev", "setup"], cwd=folder, check=True)
+        command = [str(folder / ".venv/bin/python"), "-m", "benchmarks.peers", *arguments, "--against="]
+        subprocess.run(command, cwd=folder, check=True)
     announce("Measuring this checkout")

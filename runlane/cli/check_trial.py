@@ -14,6 +14,7 @@ from runlane.scanning.catalog import TOOLS
 from runlane.scanning.probes.job import BadInput, ProbeJob, ProbeOptions, ProbeTarget
 from runlane.scanning.probes.programs import PROBES
 from runlane.scanning.tools.checks import Check, builtin_checks
+from runlane.scanning.tools.intent import INTENT_CHECKS
 from runlane.scanning.tools.intrusive import only_reads
 from runlane.scanning.tools.urls import MalformedUrl, parse_url
 
@@ -28,6 +29,9 @@ def run_trial(name: str, service: str, *, default_logins: bool, intrusive: bool)
         raise CommandError(f"{check.id} sends default passwords. Add --default-logins.", ExitCode.USAGE)
     if not intrusive and (check.intrusive or (documents and not only_reads(check))):
         raise CommandError(f"{check.id} may change the service. Add --intrusive.", ExitCode.USAGE)
+    if check.id in INTENT_CHECKS:
+        detail = f"{check.id} depends on the host's declared exposure and other ports. Scan the host instead."
+        raise CommandError(detail, ExitCode.USAGE)
     values: dict[str, Any] = {"checks": documents, "only": [check.id], "default_logins": default_logins}
     values["intrusive"] = check.intrusive
     findings: list[Mapping[str, object]] = []

@@ -47,7 +47,17 @@ _TARGETS_PER_IMPORT: Final = 2_000
 NAMED_COLLECTIONS: Final = frozenset({"connectors", "events", "lanes", "secrets", "steps", "subjects"})
 """The collections whose members are not identified by a UUID."""
 _UNPAGED: Final = frozenset(
-    {"blackouts", "exclusions", "members", "mutes", "pauses", "permission-groups", "rate-limits", "rules"}
+    {
+        "blackouts",
+        "declarations",
+        "exclusions",
+        "members",
+        "mutes",
+        "pauses",
+        "permission-groups",
+        "rate-limits",
+        "rules",
+    }
 )
 _UNFILTERED: Final = {
     "hosts": {"gone": "true"},

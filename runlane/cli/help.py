@@ -102,6 +102,9 @@ advisory search request smuggling
 advisory show CVE-2024-7347
 connect https://runlane.example.test
 policy exclusion create printer.lab.test --reason 'Fragile device'
+policy exposure set --tag staff --ports 80,443 --login
+policy exposure review --access open
+policy exposure review --private wiki.lab.test:443
 policy pause create --toolset probe --reason Maintenance
 policy pause delete --toolset probe
 report --run @last --output report.html

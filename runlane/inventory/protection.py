@@ -116,6 +116,7 @@ SELECT id, kind, network_id, scope FROM (
   UNION ALL SELECT id, 'blackout window', workspace_id, network_id, scope FROM blackout_windows
     WHERE ends_at IS NULL OR ends_at > statement_timestamp()
   UNION ALL SELECT id, 'pause', workspace_id, NULL, scope FROM pauses WHERE resumed_at IS NULL
+  UNION ALL SELECT id, 'declaration', workspace_id, network_id, scope FROM declarations
   UNION ALL SELECT id, 'rate limit', workspace_id, network_id, scope FROM rates) policy
 WHERE workspace_id = $1 AND scope ?| '{targets,tags,projects}' ORDER BY id
 """

@@ -398,6 +398,13 @@ class TargetUpdated(EventPayload):
     reason: str | None = None
 
 
+class TargetViolationsExpected(EventPayload):
+    declaration_id: UUID
+    name: str
+    count: int
+    description: str
+
+
 class TargetWithheld(EventPayload):
     source_id: UUID
     name: str
@@ -736,6 +743,7 @@ EVENT_CLASSES: dict[str, type[EventPayload]] = {
     "target.scan.failed": TargetScanFailed,
     "target.scan.started": TargetScanStarted,
     "target.updated": TargetUpdated,
+    "target.violations_expected": TargetViolationsExpected,
     "target.withheld": TargetWithheld,
     "vulnerability.assigned": VulnerabilityAssigned,
     "vulnerability.bulk_updated": VulnerabilityBulkUpdated,

@@ -59,7 +59,7 @@ from runlane.scanning.tools.certificate_expiry import is_expiring
 from runlane.scanning.tools.products import merge_labels, omit_binary
 from runlane.workspaces.api_keys import Permission
 
-_SEARCH_FIELDS: Final = ("search", "port", "product", "technology", "project", "tag", "mark")
+_SEARCH_FIELDS: Final = ("search", "port", "product", "technology", "project", "tag", "mark", "access")
 _IDENTIFICATION: Final = ("service", "scheme", "status", "title", "banner", "product", "server", "tls")
 _EMPTY: Final = "Nothing has been found yet. Start a run to build the inventory."
 EXPIRY_NOTICE: Final = timedelta(days=30)

@@ -61,6 +61,9 @@ class AuditAction(StrEnum):
     JOBS_CANCEL_ABORT = "jobs.cancel.abort"
     BLACKOUT = "blackout.set"
     BLACKOUT_REMOVE = "blackout.remove"
+    DECLARATION = "declaration.set"
+    DECLARATION_REMOVE = "declaration.remove"
+    PORT_DECISION = "port.decide"
     EXCLUSION = "exclusion.set"
     EXCLUSION_REMOVE = "exclusion.remove"
     ADVISORY_ADD = "advisory.add"
@@ -138,6 +141,8 @@ _LEAF_BY_ACTION: Final[Mapping[AuditAction, Leaf[Any]]] = {
         (
             AuditAction.BLACKOUT,
             AuditAction.BLACKOUT_REMOVE,
+            AuditAction.DECLARATION,
+            AuditAction.DECLARATION_REMOVE,
             AuditAction.EXCLUSION,
             AuditAction.EXCLUSION_REMOVE,
             AuditAction.NETWORK,

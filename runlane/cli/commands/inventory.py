@@ -48,6 +48,10 @@ _FILTERS: Final[dict[str, object]] = {
     "product": Annotated[str | None, typer.Option(help="Filter by part of the product and version.")],
     "technology": Annotated[str | None, typer.Option(help="Filter by part of a web technology.")],
     "title": Annotated[str | None, typer.Option(help="Filter by part of the page title.")],
+    "access": Annotated[
+        Literal["open", "login", "unknown", "none"] | None,
+        typer.Option(help="Filter by whether a site opens without a login."),
+    ],
     "search": Annotated[
         str | None, typer.Option(help="Filter by an address or range, or part of a host or its details.")
     ],

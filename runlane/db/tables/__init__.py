@@ -103,8 +103,10 @@ from runlane.db.tables.outbound import (
 )
 from runlane.db.tables.policies import (
     blackout_windows,
+    declarations,
     exclusions,
     pauses,
+    port_decisions,
     rate_shares,
     rate_waiters,
     rates,

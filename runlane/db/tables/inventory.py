@@ -160,6 +160,7 @@ asset_services = table(
     nullable("url", sa.Text),
     nullable("status", sa.Integer),
     nullable("title", sa.Text),
+    nullable("access", sa.Text),
     nullable("server", sa.Text),
     nullable("tls", JSONB),
     nullable(
@@ -538,7 +539,7 @@ former_coverage = table(
     "former_coverage",
     uuid_pk(),
     workspace_id(),
-    required("policy_id", sa.Uuid),  # An exclusion, blackout window, pause or rate limit.
+    required("policy_id", sa.Uuid),  # An exclusion, blackout window, pause, rate limit or declaration.
     nullable("network_id", sa.Uuid),
     required("value", sa.Text),
     nullable("path", sa.Text(collation="C")),  # NULL for a range.

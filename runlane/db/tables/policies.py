@@ -1,4 +1,4 @@
-"""Tables for restrictions on scanning: pauses, rate limits, exclusions and blackout windows."""
+"""Tables for policies: pauses, rate limits, exclusions, blackout windows and intended exposure."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
@@ -13,6 +13,7 @@ from runlane.db.tables.base import (
     step_fk,
     table,
     tenant_fk,
+    unique,
     uuid_pk,
     workspace_id,
 )
@@ -108,4 +109,34 @@ blackout_windows = table(
     nullable("created_by", sa.Text),
     created_at(),
     tenant_fk("network_id", "internal_networks"),
+)
+
+# The intended exposure of the hosts of a scope.
+declarations = table(
+    "declarations",
+    uuid_pk(),
+    workspace_id(),
+    required("scope", JSONB, default="'{}'"),
+    nullable("network_id", sa.Uuid),
+    nullable("ports", sa.Text),
+    required("requires_login", sa.Boolean),
+    required("public_paths", ARRAY(sa.Text)),
+    nullable("reason", sa.Text),
+    nullable("created_by", sa.Text),
+    created_at(),
+    index("declarations_workspace", "workspace_id"),
+    tenant_fk("network_id", "internal_networks"),
+)
+
+# What a person has said about one port of one host.
+port_decisions = table(
+    "port_decisions",
+    uuid_pk(),
+    workspace_id(),
+    nullable("network_id", sa.Uuid),
+    required("host", sa.Text),
+    required("port", sa.Integer),
+    required("decision", sa.Text),
+    unique("workspace_id", "host", "network_id", "port", nulls_equal=True),
+    tenant_fk("network_id", "internal_networks", ondelete="CASCADE"),
 )

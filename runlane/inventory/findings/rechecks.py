@@ -49,6 +49,7 @@ from runlane.inventory.merging.sightings import CheckJob
 from runlane.inventory.merging.subjects import fetch_runs
 from runlane.scanning.catalog import PROBE_NAMES
 from runlane.scanning.tools.checks import builtin_checks, select_checks
+from runlane.scanning.tools.intent import INTENT_CHECKS
 from runlane.scanning.tools.outcomes import DENIED, FINDING_KEY_PREFIX, JobReason, finding_key
 
 _MAX_REASON_LENGTH: Final = 1_000
@@ -177,7 +178,8 @@ async def apply_rechecks(
 ) -> None:
     """Update the findings that these jobs' tools reported earlier, but not this time.
 
-    `folded` has a reason, by job ID and key, for each weakness that a job saw as a part of another finding.
+    `folded` has a reason, by job ID and key, for each weakness that a job saw, but that is no finding
+    of its own any more.
     """
     keys = [
         (key, each.asset_id, each.address, each.job.run_id, each.job.tool_id, each.job.observed_at)
@@ -339,7 +341,7 @@ WITH scan AS MATERIALIZED (
   WHERE l.asset_id <> p.asset_id
     AND (SELECT network_id IS NOT DISTINCT FROM p.network_id FROM assets WHERE id = l.asset_id)
 )
-SELECT s.workspace_id, v.id, l.id, s.run_id, s.at, l.port,
+SELECT s.workspace_id, v.id, l.id, s.run_id, s.at, l.port, v.check_id,
   host(l.address) AS address, ARRAY(SELECT host(unnest(s.reached))) AS reached,
   s.reached <> '{{}}' AND l.address <> ALL (s.reached || s.silent) AS has_left,
   s.reached <> '{{}}' AND coalesce(l.address = ANY (s.reached), true) AS is_reached,
@@ -373,7 +375,9 @@ async def apply_port_scans(conn: Connection, scans: Sequence[PortScan], tracker:
     evidence = []
     for row in await conn.fetch(_MISSED_PORTS, *columns(scans)) if scans else ():
         if row["is_proved"]:
-            evidence.append(Evidence.from_row(row, _CLOSED_PORT.format(row["port"]), Proof.PORT))
+            # For a port that should not be reachable, closing it is the very remedy.
+            proof = Proof.CHECK if row["check_id"] in INTENT_CHECKS else Proof.PORT
+            evidence.append(Evidence.from_row(row, _CLOSED_PORT.format(row["port"]), proof))
         elif row["is_reached"]:
             evidence.append(
                 Evidence.from_row(row, f"Port {row['port']} is not open, which may be an outage.")

@@ -124,6 +124,7 @@ class InventoryFilter:
     """
     technology: str | None = None
     title: str | None = None
+    access: str | None = None
     check: str | None = None
     cve: str | None = None
     asset_ids: Collection[UUID] | None = None
@@ -220,6 +221,7 @@ class Service(_HostEntry):
     url: str | None
     status: int | None
     title: str | None
+    access: str | None = described("For a site's front page: `open`, `login`, `unknown` or `none`.")
     server: str | None
     tls: dict[str, object] | None = described("The TLS session and certificate.")
     technologies: list[str]
@@ -397,7 +399,7 @@ def select_assets(workspace_id: UUID, filters: InventoryFilter) -> Statement:
 
 def select_services_of_hosts(workspace_id: UUID, filters: InventoryFilter) -> Statement:
     """Select the IDs of the services by which hosts match a resolved filter."""
-    of_host = filters.without("port", "product", "title", "technology")
+    of_host = filters.without("port", "product", "title", "technology", "access")
     hosts = select_assets(workspace_id, of_host).with_only_columns(assets.c.id)
     statement = select(asset_services.c.id).where(
         asset_services.c.workspace_id == workspace_id,
@@ -464,6 +466,17 @@ def select_services(
     if per_host or filters.scope:
         return statement.where(is_first)
     return statement.join(select(true()).where(is_first).suffix_with(AS_LOOKUP).lateral(), true())
+
+
+def select_service_columns(
+    workspace_id: UUID, filters: InventoryFilter, *columns: ColumnElement[Any]
+) -> Statement:
+    """Build a query for some columns of each host's services and of the host. The filter must be resolved."""
+    statement = select(*columns).join_from(
+        asset_services, assets, _references(asset_services, "asset_id", assets)
+    )
+    statement = statement.where(*_conditions(asset_services, workspace_id, filters))
+    return statement if filters.include_gone else statement.where(asset_services.c.closed_at.is_(None))
 
 
 async def list_urls(
@@ -823,6 +836,8 @@ def _service_conditions(table: FromClause, filters: InventoryFilter) -> list[que
         matches.append(_contains(PRODUCT, filters.product) | _contains(services.server, filters.product))
     if filters.title is not None:
         matches.append(_contains(services.title, filters.title))
+    if filters.access is not None:
+        matches.append(services.access == filters.access)
     if filters.technology is not None:
         matches.append(
             _select_technologies(technologies.c.id).where(_contains(TECHNOLOGY, filters.technology)).exists()

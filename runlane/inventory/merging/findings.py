@@ -15,7 +15,7 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import vulnerabilities
-from runlane.inventory import history
+from runlane.inventory import history, intents
 from runlane.inventory.events import finding_columns_sql, finding_detected
 from runlane.inventory.findings import rechecks
 from runlane.inventory.findings.conditions import IS_DISMISSED, IS_OPEN
@@ -46,6 +46,7 @@ from runlane.inventory.merging.upserts import (
 from runlane.inventory.merging.urls import merge_urls
 from runlane.inventory.merging.web import merge_libraries
 from runlane.scanning.catalog import LIBRARY_TOOL, PROBE_NAMES
+from runlane.scanning.tools.intent import INTENT_CHECKS
 from runlane.scanning.tools.records import FindingRecord
 from runlane.scanning.tools.redaction import mask_command
 
@@ -206,28 +207,56 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
     checks = await describe_jobs(conn, jobs, assets)
     crawls: dict[UUID, MergeJob] = {}
     folding = Folding()
+    allowed: dict[tuple[UUID, bytes], str | None] = {}
 
     for tool_id in sorted({job.tool_id for job in jobs}):  # Separately, so that `_UPSERT` ranks the tools.
         of_tool = [job for job in jobs if job.tool_id == tool_id]
         async for chunk in read_ahead(chunks(of_tool, FindingRecord, others=crawls)):
             own = filter_own_records(chunk, assets, tracker)
             reported = [Sighting(checks[job.job_id], record) for _, job, record in own]
-            if seen := await folding.apply(conn, reported):
-                seen = await join_wider_findings(conn, seen)
-                await adopt_former_keys(conn, seen, tracker)
-                await assign_findings(conn, seen, tracker)
-                await keep_earlier_entries(conn, seen)
-                rows = await _upsert(conn, seen, tracker)
-                await apply_causes(conn, await find_unjudged(conn, seen, rows), tracker.add_events)
-                await _upsert_locations(conn, seen, rows, tracker)
-                observed = ((rows[each.fingerprint]["id"], each.check.job, each.record) for each in seen)
-                await history.record_findings(conn, observed)
-                await tracker.flush()
-    await rechecks.apply_rechecks(conn, checks, folding.reasons, tracker)
+            if seen := await folding.apply(conn, await _drop_allowed(conn, reported, allowed)):
+                await store_sightings(conn, seen, tracker)
+    await rechecks.apply_rechecks(
+        conn, checks, folding.reasons | {key: why for key, why in allowed.items() if why}, tracker
+    )
     readers = (each for each in checks.values() if each.job.tool_id == LIBRARY_TOOL)
     await merge_libraries(conn, (each for each in readers if _is_first_address(each, assets)), tracker)
     if crawled := [_as_crawl(job, checks.get(job.job_id), assets) for job in crawls.values()]:
         await merge_urls(conn, crawled, tracker)
+
+
+async def store_sightings(conn: Connection, sightings: Sequence[Sighting], tracker: MergeTracker) -> None:
+    """Store one tool's sightings as findings, and publish their events. The caller holds `lock_findings`."""
+    seen = await join_wider_findings(conn, sightings)
+    await adopt_former_keys(conn, seen, tracker)
+    await assign_findings(conn, seen, tracker)
+    await keep_earlier_entries(conn, seen)
+    rows = await _upsert(conn, seen, tracker)
+    await apply_causes(conn, await find_unjudged(conn, seen, rows), tracker.add_events)
+    await _upsert_locations(conn, seen, rows, tracker)
+    observed = ((rows[each.fingerprint]["id"], each.check.job, each.record) for each in seen)
+    await history.record_findings(conn, observed)
+    await tracker.flush()
+
+
+async def _drop_allowed(
+    conn: Connection, sightings: Sequence[Sighting], reasons: dict[tuple[UUID, bytes], str | None]
+) -> list[Sighting]:
+    """Leave out the open pages that their owners intend, whatever the job was told when it began.
+
+    `reasons` gets, by job ID and key, why a finding ends, or None if another of its pages keeps it open.
+    """
+    judged = [each for each in sightings if each.record.check in INTENT_CHECKS]
+    hosts = ((each.check.job.workspace_id, each.check.asset_id) for each in judged)
+    rules, dropped = await intents.load_rules(conn, hosts), set()
+    for each in judged:
+        record, key = each.record, (each.check.job.job_id, each.record.key)
+        if rules[each.check.asset_id].get_intent(record.port or 0).is_violated(record.check, record.url):
+            reasons[key] = None
+        else:
+            reasons.setdefault(key, intents.explain_allowed(record.check))
+            dropped.add(id(each))
+    return [each for each in sightings if id(each) not in dropped]
 
 
 def _is_first_address(check: CheckJob, assets: Mapping[UUID, PinnedAsset]) -> bool:

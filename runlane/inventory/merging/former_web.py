@@ -38,7 +38,7 @@ GROUP BY s.id
 
 _CLEAR_SERVICES: Final = f"""
 UPDATE asset_services o
-SET (scheme, url, status, title, server, web_seen_at) = (NULL, NULL, NULL, NULL, NULL, NULL)
+SET (scheme, url, status, title, server, access, web_seen_at) = (NULL, NULL, NULL, NULL, NULL, NULL, NULL)
 FROM ({_SERVICES}) s
 WHERE o.id = s.id AND o.web_seen_at < s.at
 RETURNING o.id, o.asset_id, o.port

@@ -35,6 +35,7 @@ from runlane.inventory.merging.subjects import (
     find_rescans,
     pin_assets,
 )
+from runlane.inventory.merging.unintended_ports import report_unintended_ports
 from runlane.inventory.merging.upserts import (
     array_literal,
     assign_sql,
@@ -226,8 +227,9 @@ async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: Merge
                 tracker.count_outside(job, host=record.address)
         if seen:
             await _upsert_ports(conn, seen, tracker)
-            if seen := await _prefer_sites(conn, seen):
-                await _upsert_services(conn, seen, hosts, tracker)
+            if preferred := await _prefer_sites(conn, seen):
+                await _upsert_services(conn, preferred, hosts, tracker)
+            await report_unintended_ports(conn, [each[1:] for each in seen], tracker)
             await tracker.flush()
     await _close(conn, jobs, hosts, tracker)
     tried = [scan for job in jobs if (host := hosts.get(_scan_key(job))) for scan in _list_tries(job, host)]

@@ -174,7 +174,7 @@ def _identify_site(check: CheckJob, record: FindingRecord) -> bytes:
     service = check.services.get((check.asset_id, record.port))
     if record.url is None:
         if known := builtin_checks().get(record.check):
-            depends_on_name = known.detector == "tls"
+            depends_on_name = known.detector in ("tls", "declared")
         else:
             depends_on_name = record.protocol == "tcp" and not (
                 service and not may_receive_name(service["service"], is_tls=service["is_tls"])

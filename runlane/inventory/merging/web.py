@@ -55,15 +55,15 @@ _WAS_OTHER_PROTOCOL: Final = f"""(excluded.last_seen >= s.last_seen AND s.banner
 
 _COLUMNS: Final = """workspace_id uuid, asset_id uuid, run_id uuid, port int, scheme text, url text,
   status int, title text, server text, tls text, first_seen timestamptz, last_seen timestamptz,
-  keeps_title boolean"""
+  keeps_title boolean, access text"""
 _UPSERT: Final = f"""
 INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol, scheme, url, status, title,
-                                 server, tls, web_seen_at, first_seen, last_seen, service)
+                                 server, tls, web_seen_at, first_seen, last_seen, service, access)
 SELECT r.workspace_id, r.asset_id, r.run_id, r.port, 'tcp', r.scheme, r.url, r.status,
        coalesce((SELECT k.title FROM asset_services k
                  WHERE r.keeps_title AND (k.workspace_id, k.asset_id, k.port, k.protocol, k.status)
                                        = (r.workspace_id, r.asset_id, r.port, 'tcp', r.status)), r.title),
-       r.server, r.tls::jsonb, r.last_seen, r.first_seen, r.last_seen, 'http'
+       r.server, r.tls::jsonb, r.last_seen, r.first_seen, r.last_seen, 'http', r.access
 FROM {query.unnest_sql("r", _COLUMNS)}
 ORDER BY r.workspace_id, r.asset_id, r.port
 ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
@@ -71,6 +71,7 @@ ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
   {assign_sql("s", ("tls",), f"{_IS_LATEST} AND (excluded.tls IS NOT NULL OR s.is_tls IS NOT TRUE)")},
   {assign_sql("s", ("service",), f"s.service IS NULL OR {_WAS_OTHER_PROTOCOL}")},
   {assign_sql("s", ("product", "version", "cpe"), _WAS_OTHER_PROTOCOL)},
+  {assign_sql("s", ("access",), f"excluded.access IS NOT NULL AND ({_IS_LATEST} OR s.access IS NULL)")},
   web_seen_at = GREATEST(s.web_seen_at, excluded.web_seen_at),
   {entry_presence_sql("s", "closed_at")}
 RETURNING s.workspace_id, s.id, s.asset_id, s.port, s.protocol, s.last_seen AS at, old.id IS NULL AS is_new,
@@ -247,6 +248,7 @@ async def _upsert(
         status=[record.status for record in records],
         title=[record.title for record in records],
         server=[record.server for record in records],
+        access=[record.access for record in records],
         tls=[certificate_json(each.record.tls, each.newest.observed_at) for each in found],
         first_seen=[each.oldest.observed_at for each in found],
         last_seen=[each.newest.observed_at for each in found],

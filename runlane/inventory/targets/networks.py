@@ -104,6 +104,8 @@ UNION ALL
 UNION ALL
 (SELECT 'exclusion ' || id FROM exclusions WHERE network_id = $2 AND workspace_id = $1 LIMIT 2)
 UNION ALL
+(SELECT 'declaration ' || id FROM declarations WHERE network_id = $2 AND workspace_id = $1 LIMIT 2)
+UNION ALL
 (SELECT 'blackout window ' || id FROM blackout_windows WHERE network_id = $2 AND workspace_id = $1 LIMIT 2)
 """
 

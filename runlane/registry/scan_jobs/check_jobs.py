@@ -13,9 +13,12 @@ from typing import Any, Final
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
+from runlane.inventory import intents
 from runlane.registry.lifecycle.new_jobs import Subject
 from runlane.registry.scan_jobs import port_jobs
 from runlane.scanning.tools import FanOut, Tool
+from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.intent import LOGIN_CHECK
 from runlane.scanning.tools.products import NON_WEB_SERVICES, may_receive_name
 
 MAX_SITE_ADDRESSES: Final = 4
@@ -75,6 +78,18 @@ async def share_checks(conn: Connection, step: Record, tool: Tool, jobs: list[Su
         if _is_site(tool, each) and (each["subject_id"], each["spec"]["address"]) not in keys
     )
     return first + [each for each in others if tool.accepts(each["spec"], step["config"])]
+
+
+async def add_intents(conn: Connection, step: Record, tool: Tool, jobs: list[Subject]) -> None:
+    """Tell the jobs that look for a missing login where it is expected, in `spec.intent`."""
+    if tool.name != builtin_checks()[LOGIN_CHECK].tool:
+        return
+    rules = await intents.load_rules(conn, ((step["workspace_id"], each["asset_id"]) for each in jobs))
+    for each in jobs:
+        intent = rules[each["asset_id"]].get_intent(each["spec"]["port"])
+        if intent.public_paths or intent.login_port:
+            expected = {"public_paths": intent.public_paths, "login_port": intent.login_port}
+            each["spec"] = each["spec"] | {"intent": expected}
 
 
 async def _share_unchecked(conn: Connection, step: Record, jobs: list[Subject]) -> list[Subject]:

@@ -113,7 +113,7 @@ async def select_due(conn: Connection, step: Record, tool: Tool, jobs: list[Subj
     for each in jobs:
         spec = each["spec"]
         checks = _hash_checks(tool.name, spec["port"], spec["service"])
-        facts = [spec.get(name) for name in ("service", "tls", "url", "shared_with", "site_only")]
+        facts = [spec.get(name) for name in ("service", "tls", "url", "shared_with", "site_only", "intent")]
         state = _hash([tool.version, checks, states.get(each["service_id"]), facts])
         each["spec"] = spec | {"digests": [options, state, get_release()]}
     if step["max_age_days"] is None:

@@ -350,6 +350,7 @@ async def _select_subjects(
     subjects = [each for each in subjects if tool.accepts(each["spec"], step["config"])]
     if subjects and tool.category is Category.VULNERABILITIES:
         subjects = await check_jobs.share_checks(conn, step, tool, subjects)
+        await check_jobs.add_intents(conn, step, tool, subjects)
     if subjects and subjects[0]["service_id"] and tool.category in ROTATING_CATEGORIES:
         return await rotation.select_due(conn, step, tool, subjects)
     return subjects

@@ -11,6 +11,7 @@ from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory.findings.locations import ended_recently_sql
 from runlane.scanning.tools import Tool
 from runlane.scanning.tools.finding_identity import PER_FOLDER, PER_SITE
+from runlane.scanning.tools.intent import LOGIN_CHECK
 from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
 from runlane.scanning.tools.records import MAX_REVERSE_LOOKUPS, MAX_ZONES
 
@@ -31,7 +32,8 @@ SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
       SELECT unnest(l.places || l.url) AS url
       UNION
       SELECT m ->> 'matched_at' FROM jsonb_array_elements(v.matches) m
-      WHERE '{PER_FOLDER}' = ANY (v.tags) AND m ->> 'host_id' = l.asset_id::text) place
+      WHERE ('{PER_FOLDER}' = ANY (v.tags) OR v.check_id = '{LOGIN_CHECK}')
+        AND m ->> 'host_id' = l.asset_id::text) place
     WHERE {_IS_KNOWN}
     ORDER BY 1 LIMIT {MAX_KNOWN_FINDINGS}
   ) END,

@@ -41,6 +41,7 @@ from runlane.registry.scan_jobs.scope import ScanOptions
 from runlane.scanning.catalog import LIBRARY_TOOL, TOOLS
 from runlane.scanning.tools import Category, FanOut
 from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
+from runlane.scanning.tools.intent import PORT_CHECK
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.portlists import format_ports, parse_ports
 from runlane.scanning.tools.workloads import scans_port_list
@@ -202,7 +203,7 @@ async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) ->
 async def _plan_retest(conn: Connection, workspace_id: UUID, finding: Finding) -> StartRun:
     finding_id, asset = finding.id, await _get_asset(conn, workspace_id, finding.host_id)
     is_library = await conn.fetchval(_IS_LIBRARY, workspace_id, finding.service_id, finding.product)
-    tool_id = LIBRARY_TOOL if is_library else _choose_retest_tool(finding.tool_id)
+    tool_id = LIBRARY_TOOL if is_library else _choose_retest_tool(finding.tool_id, finding.check_id)
     check_id = _CRAWLING_CHECK if is_library else finding.check_id
     earlier = await conn.fetchrow(_EARLIER_SCAN, workspace_id, finding_id, tool_id) or await conn.fetchrow(
         _EARLIER_SCAN, workspace_id, finding.host_id, Category.PORTS_SCANNER
@@ -230,7 +231,7 @@ async def _plan_retest(conn: Connection, workspace_id: UUID, finding: Finding) -
     # The probes prepare the check, because every worker has them.
     probes = [step.tool_id for step in BUILTIN["builtin_only"].steps if is_needed.get(step.tool.category)]
     steps: list[StepDefinition] = []
-    for step in (known[each] for each in (*probes, tool_id)):
+    for step in (known[each] for each in dict.fromkeys((*probes, tool_id))):
         config = dict(step.config)
         if scans_port_list(step.tool):
             config["ports"] = format_ports(sorted({*ports, *controls}))
@@ -439,12 +440,12 @@ def _can_scan_alone(step: StepDefinition, host: str) -> bool:
     return step.tool.fans_out != FanOut.TARGETS
 
 
-def _choose_retest_tool(reporter_id: str | None) -> str:
+def _choose_retest_tool(reporter_id: str | None, check_id: str) -> str:
     """Return the ID of the tool that can repeat a finding of the tool `reporter_id`."""
     if reporter_id is None:  # An exposure follows from the service's version.
         return next(step.tool_id for step in _DEFAULT.steps if step.tool.needs_open_ports)
     reporter = TOOLS.get(reporter_id)
-    if reporter is None or reporter.category is Category.VULNERABILITIES:
+    if reporter is None or reporter.category is Category.VULNERABILITIES or check_id == PORT_CHECK:
         return reporter_id
     # An imported port scan can contain findings, which the same program's checks repeat.
     wanted = (reporter.toolset, Category.VULNERABILITIES)

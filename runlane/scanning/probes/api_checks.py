@@ -14,6 +14,7 @@ from typing import Final
 import orjson
 
 from runlane.scanning.probes import mcp_tools, openapi
+from runlane.scanning.probes.access import ASKS_FOR_LOGIN, MAX_ERROR_BYTES
 from runlane.scanning.probes.job import EgressDenied
 from runlane.scanning.probes.personal_records import list_private_fields
 from runlane.scanning.probes.proofs import combine, prove_http
@@ -55,18 +56,6 @@ _JSON_MCP_PLACES: Final = ("/api/mcp", "/mcp/sse")
 _OWN_HOST: Final = "localhost:{port}"
 """The name that an MCP server still accepts if it rejects others, as against DNS rebinding."""
 _JSON_GET: Final = HttpRule(headers={"Accept": "application/json, */*;q=0.1"})
-_ASKS_FOR_LOGIN: Final = re.compile(
-    rb"(?i)un(?:authori[sz]ed|authenticated)|not[ _-]?(?:authori[sz]ed|authenticated|logged)|forbidden"
-    rb"|(?:access|permission)[ _-]denied|(?:log|sign)[ _-]?in (?:first|to)|please (?:log|sign)"
-    rb"|(?:missing|invalid|no|requires?)[\w -]{0,20}"
-    rb"(?:token|api.?key|credential|authori[sz]ation|authentication)"
-    rb"|(?:token|api.?key|credentials?|authori[sz]ation|authentication|login)[\w -]{0,20}"
-    rb"(?:required|missing|invalid|not provided|failed)"
-    rb'|"(?:code|status|status_?code)":\s*"?40[13]\b|(?:authenticated|logged_?in)":\s*false'
-    rb'|"header",\s*"[\w-]*(?:auth|key|token)'
-)
-_MAX_ERROR_BYTES: Final = 1_024
-"""A longer successful response is data, whatever words it has."""
 _LOGIN_URL: Final = re.compile(r"(?i)log[_-]?[io]n|sign[_-]?in|auth|sso|saml")
 
 
@@ -411,7 +400,7 @@ class ApiChecks:
                 await self._judge_refusal(check, url, response)
         elif listing.tools:
             await self._report_tools(check, url, listing)
-        elif listing.tools is not None or _ASKS_FOR_LOGIN.search(orjson.dumps(listing.reply.get("error"))):
+        elif listing.tools is not None or ASKS_FOR_LOGIN.search(orjson.dumps(listing.reply.get("error"))):
             self._pass(check, url, is_verified=True)
         else:
             await self._judge_refusal(check, url, listing.responses[-1])
@@ -491,5 +480,5 @@ def _asks_for_login(response: WebResponse) -> bool:
         )
     if response.is_html:
         return response.status == 200 and Page(response, "").is_login
-    is_error = response.status >= 400 or len(response.body) <= _MAX_ERROR_BYTES
-    return is_error and _ASKS_FOR_LOGIN.search(response.body, 0, _MAX_ERROR_BYTES) is not None
+    is_error = response.status >= 400 or len(response.body) <= MAX_ERROR_BYTES
+    return is_error and ASKS_FOR_LOGIN.search(response.body, 0, MAX_ERROR_BYTES) is not None

@@ -16,12 +16,14 @@ from runlane.scanning.tools.adapters.options import COMMON, BadOption, CommonOpt
 from runlane.scanning.tools.checks import Check, select_checks
 from runlane.scanning.tools.exclusions import read_denied
 from runlane.scanning.tools.headers import read_headers
+from runlane.scanning.tools.intent import Intent
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.paths import PathExclusions, read_excluded_paths
 from runlane_sdk._values.json_limits import is_unstorable
 
 MAX_ERROR_LENGTH: Final = 2_000
 
+_ANY_EXPOSURE: Final = Intent()
 _MAX_LISTED_NOTES: Final = 6
 _MAX_LISTED_SUBJECTS: Final = 3
 _TARGET_TEXTS: Final = ("address", "ports", "url", "service", "domain")
@@ -186,6 +188,7 @@ class ProbeTarget:
     """The names of the `headers` that hold credentials."""
     login_schemes: tuple[str, ...] = ()
     """The URL schemes over which this service may get those headers."""
+    intent: Intent = _ANY_EXPOSURE
 
 
 @dataclass(frozen=True, slots=True)
@@ -282,11 +285,21 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
         if name in _TARGET_LISTS or (name in _TARGET_TEXTS and value is not None)
     }
     optional |= {name: raw.get(name) is True for name in ("is_exact", "site_only", "was_web")}
+    if "intent" in raw:
+        optional["intent"] = _parse_intent(raw["intent"])
     host, kind = (
         _expect_text(raw.get("host"), "target.host"),
         _expect_text(raw.get("kind", "host"), "target.kind"),
     )
     return ProbeTarget(host, kind, port=port, tls=tls, is_unchanged="only" in raw, **optional)
+
+
+def _parse_intent(raw: JsonValue) -> Intent:
+    match raw:
+        case {"public_paths": list(paths), "login_port": int() | None as port}:
+            lists = [_expect_texts(each, "target.intent.public_paths") for each in paths]
+            return Intent(public_paths=lists, login_port=port)
+    raise BadInput(f"target.intent must have `public_paths` and `login_port`, not {raw!r:.100}.")
 
 
 def _parse_options(

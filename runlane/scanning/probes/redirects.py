@@ -16,7 +16,12 @@ MAX_REDIRECTS: Final = 5
 
 
 async def follow_redirects(
-    client: WebClient, first: WebResponse, *, same_origin: bool = False, is_entry: bool = False
+    client: WebClient,
+    first: WebResponse,
+    *,
+    same_origin: bool = False,
+    is_entry: bool = False,
+    is_anonymous: bool = False,
 ) -> tuple[list[WebResponse], Inconclusive | None]:
     """Follow the redirects from the response `first` as long as they stay on hosts that may be scanned.
 
@@ -44,7 +49,7 @@ async def follow_redirects(
                 client.omissions.add(note, first.url)
             break
         try:
-            chain.append(await client.get(location))
+            chain.append(await client.get(location, is_anonymous=is_anonymous))
         except EgressDenied:
             break
         except NoHttpResponse as error:

@@ -44,8 +44,8 @@ class Page:
     """The features that do not vary between requests, or with the URL."""
 
     @classmethod
-    async def follow(cls, client: WebClient, first: WebResponse, *, is_entry: bool = False) -> Self:
-        last = (await follow_redirects(client, first, same_origin=True, is_entry=is_entry))[0][-1]
+    async def follow(cls, client: WebClient, first: WebResponse, **options: bool) -> Self:
+        last = (await follow_redirects(client, first, same_origin=True, **options))[0][-1]
         return cls(last, describe_page(last, first.url))
 
     async def has_twin(self, client: WebClient, url: Url) -> bool:
@@ -206,7 +206,8 @@ async def request_page(
     client: WebClient, url: Url, *, is_anonymous: bool = False, is_entry: bool = False
 ) -> Page | None:
     with suppress(NoHttpResponse, EgressDenied):
-        return await Page.follow(client, await client.get(url, is_anonymous=is_anonymous), is_entry=is_entry)
+        first = await client.get(url, is_anonymous=is_anonymous)
+        return await Page.follow(client, first, is_entry=is_entry, is_anonymous=is_anonymous)
     return None
 
 

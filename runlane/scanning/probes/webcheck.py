@@ -16,6 +16,7 @@ from typing import Final
 from runlane.core.addresses import parse_address
 from runlane.scanning.probes.api_checks import ApiChecks
 from runlane.scanning.probes.job import Emit, ProbeJob, ProbeResult
+from runlane.scanning.probes.login_checks import LoginChecks
 from runlane.scanning.probes.options import CHECK_OPTIONS, CRAWL_OPTIONS
 from runlane.scanning.probes.page_checks import PageChecks
 from runlane.scanning.probes.page_secrets import FILE_WEAKNESSES
@@ -97,6 +98,7 @@ class _Survey:
 
     page_checks: PageChecks
     api_checks: ApiChecks
+    logins: LoginChecks
     crawler: Crawler | None = None
     urls: UrlReport | None = None
     pages: set[str] = field(default_factory=set)
@@ -118,12 +120,15 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         api_rules = {
             check: rules.pop(check) for check in list(rules) if rules[check].detector in API_DETECTORS
         }
+        login_checks = [
+            check for check in list(rules) if rules[check].detector == "login" and rules.pop(check)
+        ]
         path_rules = {check: rule for check, rule in rules.items() if rule.detector in PATH_DETECTORS}
         # The few checks of every directory go first, in case a firewall bans the scanner after a while.
         ordered = sorted(rules.items(), key=lambda each: each[1].applies_to != "directories")
         rules = {check: rule for check, rule in ordered if check not in path_rules}
         site = Site(client, job, emit, parse_url(client.start.origin), rules, path_rules, api_rules)
-        result = await _check_site(site)
+        result = await _check_site(site, LoginChecks(site, login_checks, _UNLINKED_APPLICATIONS))
         await site.emit_held()
         # A check may have read a file, such as `/.env`, that the crawl has left out.
         read = {url.path for url in site.responses if not url.query}
@@ -154,15 +159,16 @@ def _list_rules(job: ProbeJob, host: str) -> Iterator[tuple[Check, HttpRule]]:
             yield check, replace(rule, paths=paths)
 
 
-async def _check_site(site: Site) -> ProbeResult:
+async def _check_site(site: Site, logins: LoginChecks) -> ProbeResult:
     findings = site.job.target.known_findings
-    survey = _Survey(PageChecks(site), ApiChecks(site))
+    survey = _Survey(PageChecks(site), ApiChecks(site), logins)
     await _check_start(site, "/")
     await _check_denied_root(site)
     for start in site.client.start_urls:
         parent, _, name = start.path.rpartition("/")
         if (directory := f"{parent}/" if "." in name else f"{start.path.rstrip('/')}/") != "/":
             await _check_start(site, directory)
+    await logins.check_start()
     unsettled = await recheck_findings(site, findings)
     is_confirmed = await _is_confirmed(site)
     if findings and not is_confirmed and (change := await find_change(site)):
@@ -185,6 +191,7 @@ async def _check_site(site: Site) -> ProbeResult:
     elif site.is_reachable and site.failures < MAX_FAILURES:
         await _crawl(site, survey, is_checked=False)
         unsettled |= await survey.api_checks.run()
+    await logins.conclude()
     return _conclude(site, survey, witness, unsettled)
 
 
@@ -403,6 +410,8 @@ async def _visit(site: Site, survey: _Survey, link: Link, response: WebResponse 
     if response is not None:
         survey.page_checks.add(response)
         survey.api_checks.add(response)
+        if not link.is_file:
+            await survey.logins.add(response)
         # The front page has checks of its own.
         if response.content_type.endswith("json") and link.url.path != "/" and not link.is_file:
             await request_again(site, "endpoints", link.url)

@@ -24,6 +24,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from runlane.core.hosts import is_under
+from runlane.scanning.probes.access import DEFAULT_PAGE
 from runlane.scanning.probes.html import decode_entities
 from runlane.scanning.probes.http1 import BoundedBody
 from runlane.scanning.probes.job import EgressDenied, Emit, Omissions, ProbeJob, ProbeOptions, ProbeResult
@@ -80,11 +81,6 @@ _HOST: Final = re.compile(r"""(?://|\\/\\/|[@"'`\s>(,])([a-z0-9_][a-z0-9_-]{0,62
 """A name in a URL or a mail address, or on its own as in a Content-Security-Policy."""
 _LINKED_HOST: Final = re.compile(r"//([\w.-]{1,253}+)")
 """The name in a URL, even if it is internationalized or invalid."""
-_DEFAULT_PAGE: Final = re.compile(
-    r"Welcome to (nginx|OpenResty)|Apache2 \w+ Default Page|(Apache )?HTTP Server Test Page|Test Page for "
-    r"|IIS Windows|Apache Tomcat|Caddy works"
-)
-"""The titles of the pages that web servers show until a site is deployed at their root."""
 _NOFOLLOW: Final = re.compile("nofollow", re.IGNORECASE)
 _ACTION_ATTRIBUTES: Final = ("data-method", "data-turbo-method", "data-confirm", "data-turbo-confirm")
 """The HTML attributes with which Rails, Phoenix and Yii mark links that change state."""
@@ -150,7 +146,7 @@ class UrlReport:
 
     async def add(self, link: Link, response: WebResponse | None) -> None:
         if response and response.status not in (403, 404):
-            self._has_application |= not _DEFAULT_PAGE.match(response.page.title or "")
+            self._has_application |= not DEFAULT_PAGE.match(response.page.title or "")
         names = find_names([response], self._job.target.domain, self._job.omissions) if response else []
         await self._emit(
             {

@@ -11,6 +11,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
+from runlane.scanning.probes.access import judge_access
 from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult, ProbeTarget
 from runlane.scanning.probes.options import PATH_OPTIONS
 from runlane.scanning.probes.redirects import MAX_REDIRECTS, follow_redirects
@@ -25,10 +26,12 @@ from runlane.scanning.probes.web import (
     candidate_urls,
     web_result,
 )
+from runlane.scanning.probes.web_witness import request_page
 from runlane.scanning.probes.webcrawl import find_names
 from runlane.scanning.tools import WEBSITE, Category, FanOut, Probe, Tool
 from runlane.scanning.tools.adapters.options import HEADER_OPTIONS
 from runlane.scanning.tools.harmless import is_file
+from runlane.scanning.tools.intent import Access
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.urls import Url
 
@@ -117,6 +120,7 @@ async def _build_record(client: WebClient, chain: list[WebResponse], domain: str
     note_certificate_omissions(record["tls"], first.url, client.omissions)
     with client.omissions.isolate(final.url):
         record["title"] = final.page.title
+        record["access"] = await _judge_access(client, same_origin[-1])
         if location := final.next_url:
             record["next_url"] = str(location)
         if cut := [response.url for response in chain if response.page.is_truncated]:
@@ -126,6 +130,14 @@ async def _build_record(client: WebClient, chain: list[WebResponse], domain: str
         record["technologies"] = await identify_technologies(client, [*same_host, *versions])
         record["favicon_sha256"] = await _hash_icon(client, same_origin[-1])
     return record
+
+
+async def _judge_access(client: WebClient, front: WebResponse) -> Access | None:
+    if not client.select_headers(front.url):
+        return judge_access(front)
+    root = replace(front.url, path="/", query="")
+    page = await request_page(client, root, is_anonymous=True, is_entry=True)
+    return judge_access(page.response) if page else None
 
 
 async def _request_version_paths(client: WebClient, root: WebResponse) -> list[WebResponse]:

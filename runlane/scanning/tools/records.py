@@ -18,6 +18,7 @@ from runlane.core.hosts import MAX_NAME_LENGTH, MalformedHost, normalize_host, n
 from runlane.core.json_values import JsonValue, clean_text, sanitize_json
 from runlane.core.severities import RecordSeverity
 from runlane.scanning.tools.finding_identity import MAX_CONTENTS, identify_path
+from runlane.scanning.tools.intent import Access
 from runlane.scanning.tools.outcomes import MAX_REASON_LENGTH
 from runlane.scanning.tools.portlists import PROTOCOLS
 from runlane.scanning.tools.products import find_build, normalize_service, normalize_software
@@ -388,6 +389,8 @@ class HttpRecord:
     """Unvalidated names of other hosts that the page links to."""
     next_url: str | None = None
     """The destination of a redirect that the tool did not follow."""
+    access: str | None = None
+    """An `Access`, if the tool could judge that."""
 
     @property
     def is_unfollowed_redirect(self) -> bool:
@@ -424,6 +427,7 @@ def parse_http_record(raw: object) -> HttpRecord:
         response_ms=fields.integer_or_none("response_ms", 0, 2**31 - 1),
         names=fields.texts("names", 300, MAX_LINKED_NAMES),
         next_url=fields.excerpt("next_url", 4_096),
+        access=fields.one_of("access", tuple(Access)) if fields.values.get("access") else None,
     )
 
 

@@ -64,7 +64,7 @@ def test_every_command_has_help(tmp_path: Path) -> None:
 def test_commands_are_few_enough_to_learn() -> None:
     paths = set(command_paths(CLI))
 
-    assert len(paths - {path[:-1] for path in paths}) <= 155, "Leave rare tasks to `runlane api`."
+    assert len(paths - {path[:-1] for path in paths}) <= 159, "Leave rare tasks to `runlane api`."
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,8 @@ KEPT_BECAUSE = {
     "People create and delete these rows.": """
         workspaces members permission_groups passwords second_factors api_keys secrets internal_networks
         targets projects project_rules sources tools connectors workflow_definitions definition_versions
-        schedules rates exclusions blackout_windows notification_rules integrations integration_secrets feeds
+        schedules rates exclusions blackout_windows declarations port_decisions
+        notification_rules integrations integration_secrets feeds
         knowledge_settings knowledge_publications worker_credentials secret_bindings""",
     "They have one row for each worker, lane or installation.": """
         workers worker_polls lane_checkpoints lane_reports bus_state notification_state channel_secret

@@ -48,6 +48,13 @@ class TargetEvents(Branch):
         "runlane.inventory.sources.sync",
         outbound=True,
     )
+    violations_expected: Final = transient(
+        "target.violations_expected",
+        inventory.ViolationsExpected,
+        Severity.MEDIUM,
+        "runlane.registry.policies.declarations",
+        outbound=True,
+    )
     scan: Final = _TargetScan()
 
 

@@ -208,6 +208,18 @@ class TargetWithheld(Payload):
     description: Text
 
 
+class ViolationsExpected(Payload):
+    """A declaration of intended exposure was saved, and the inventory already shows `count` violations of it.
+
+    `name` describes its scope, and `description` names the first violations.
+    """
+
+    declaration_id: UUID
+    name: Text
+    count: int
+    description: Text
+
+
 class AssetDiscovered(AssetPayload):
     """A new asset, such as a subdomain, was added to the inventory."""
 

@@ -10,7 +10,7 @@ import re2
 
 MAX_EVIDENCE_LENGTH: Final = 500
 API_DETECTORS: Final = ("openapi", "mcp")
-PATH_DETECTORS: Final = ("traversal", "bypass", "parameters", "copies", "scripts", *API_DETECTORS)
+PATH_DETECTORS: Final = ("traversal", "bypass", "parameters", "copies", "scripts", "login", *API_DETECTORS)
 """The web detectors that choose their own requests, and so are only for built-in checks."""
 CRAWLED: Final = ("pages", "endpoints", "redirects")
 """The `applies_to` values that use the crawl. `pages` examines its responses, `endpoints` requests its JSON
@@ -19,6 +19,7 @@ URLs again, and `redirects` requests its links with another site as their destin
 PATH_VARIABLES: Final = ("host", "domain", "name")
 """The variables in `paths`, such as `www.example.com`, `example.com` and `example`."""
 
+_DETECTOR_TOOLS: Final[Mapping[str | None, str]] = {"dns": "dnscheck", "declared": "portprobe"}
 _MAX_PATTERN_BYTES: Final = 1024 * 1024
 
 PLACEHOLDER: Final = re.compile(r"\{\{(\w+)\}\}")
@@ -73,11 +74,11 @@ class HttpRule(_Section):
     absent: str | None = None
     detector: (
         Literal["env", "git", "listing", "headers", "password", "cookies", "mixed", "records", "tokens"]
-        | Literal["tables", "source"]
+        | Literal["tables", "source", "login"]
         | Literal["traversal", "bypass", "parameters", "copies", "scripts", "openapi", "mcp"]
         | None
     ) = None
-    """The probes' code for the check, in `web_detectors`, `proxy_paths`, `page_checks` or `api_checks`."""
+    """The probes' code for the check, in `web_detectors`, `proxy_paths` or a module `*_checks`."""
     names_only: bool = False
     """Whether a site passes the check if it is requested by its IP address."""
 
@@ -125,7 +126,9 @@ class Check(_Section):
     client: str = ""
     """The words of the usual client's command, with `{{address}}`, `{{port}}` and `{{endpoint}}`."""
     detector: (
-        Literal["dns", "exposure", "tls", "grpc", "ldap", "rsync", "shell", "smb", "ssh", "transfer"] | None
+        Literal["dns", "exposure", "tls", "grpc", "ldap", "rsync", "shell", "smb", "ssh", "transfer"]
+        | Literal["declared"]
+        | None
     ) = None
     """The built-in code that runs the check, if requests and patterns cannot express it."""
     values: Sequence[str] = ("",)
@@ -162,7 +165,7 @@ class Check(_Section):
         """The name of the built-in tool that runs the check."""
         if self.http or self.udp:
             return "webcheck" if self.http else "udpcheck"
-        return "dnscheck" if self.detector == "dns" else "netcheck"
+        return _DETECTOR_TOOLS.get(self.detector, "netcheck")
 
     @property
     def lacks_login(self) -> bool:

@@ -44,6 +44,7 @@ POLICIES: dict[str, tuple[str, str, dict[str, object]]] = {
     ),
     "rate limit": ("PUT", "rate-limits", {"per_second": 800}),
     "pause": ("POST", "pauses", {}),
+    "declaration": ("PUT", "declarations", {"ports": "443"}),
 }
 ADD_HOST = """
 WITH a AS (

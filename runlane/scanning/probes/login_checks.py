@@ -1,0 +1,144 @@
+"""The checks for pages that open without the login that their owner intends.
+
+An earlier finding is reported for as long as its page opens, whatever the job's `Intent`. Only the server may
+end it for that reason, so that a looser declaration never counts as a fix.
+"""
+
+from collections import Counter
+from collections.abc import Container, Iterable
+from dataclasses import replace
+from typing import Final
+
+from runlane.scanning.probes.access import judge_access
+from runlane.scanning.probes.proofs import prove_http
+from runlane.scanning.probes.responses import WebResponse
+from runlane.scanning.probes.web_site import Site
+from runlane.scanning.probes.web_witness import Page, choose_missing, request_page
+from runlane.scanning.tools.checks.model import Check
+from runlane.scanning.tools.finding_identity import PER_SITE
+from runlane.scanning.tools.harmless import is_file
+from runlane.scanning.tools.intent import BYPASS_CHECK, LOGIN_CHECK, Access
+from runlane.scanning.tools.urls import Url
+
+MAX_EXAMPLES: Final = 20
+"""The open pages that a site's finding lists. It stays open for as long as a scan finds any."""
+_MAX_PER_SECTION: Final = 3
+_FOR_EVERYONE: Final = ("/robots.txt", "/sitemap", "/favicon.", "/.well-known/")
+_PAGE_PARTS: Final = ("image/", "font/", "text/css", "application/manifest")
+_CANNOT_TELL: Final = (
+    "It must ask for a login, but a script draws the page or its login is optional. Check it by hand."
+)
+
+
+class LoginChecks:
+    """The checks of one site. They judge only responses to requests without credentials."""
+
+    def __init__(self, site: Site, checks: Iterable[Check], guessed: Container[str]) -> None:
+        self._site = site
+        self._guessed = guessed
+        """The paths that every scan may request."""
+        self._intent = site.job.target.intent
+        self._checks = {check.id: check for check in checks}
+        self._earlier: dict[str, dict[Url, str]] = {LOGIN_CHECK: {}, BYPASS_CHECK: {}}
+        """The findings' entries of `known_findings` that the job has yet to decide, by check and URL."""
+        self._judged: set[Url] = set()
+        self._sections = Counter[str]()
+        self._front: WebResponse | None = None
+
+    async def check_start(self) -> None:
+        """Judge the front page, and the pages of earlier findings that are harmless to request."""
+        site, front = self._site, self._site.witnesses["/"].front
+        for entry in site.job.target.known_findings:
+            check_id, _, text = entry.partition(" ")
+            if check_id in self._checks and (url := site.root.join(text)):
+                self._earlier[check_id][replace(site.root, path=url.path, query=url.query)] = entry
+        if not (self._intent.public_paths or self._intent.login_port or any(self._earlier.values())):
+            self._checks = {}
+        if self._checks and site.client.select_headers(site.root):
+            front = await request_page(site.client, site.root, is_anonymous=True, is_entry=True)
+        if not (self._checks and front):
+            return
+        self._front = front.response
+        await self._check_other_port(front.response)
+        await self._check_page(site.root, front.response)
+        for url in [each for each in self._earlier[LOGIN_CHECK] if self._may_repeat(each)]:
+            site.client.robots.release(url)
+            is_anonymous = bool(site.client.select_headers(url))
+            if response := await site.get(url, is_anonymous=is_anonymous):
+                page = await Page.follow(site.client, response, is_anonymous=is_anonymous)
+                await self._check_page(url, page.response)
+
+    async def add(self, response: WebResponse) -> None:
+        """Judge a page of the crawl."""
+        site, url = self._site, response.url
+        if self._front is None or url in self._judged:
+            return
+        if url not in self._earlier[LOGIN_CHECK]:
+            is_front = url == self._front.url or response.body == self._front.body
+            is_shared = url.path.startswith(_FOR_EVERYONE) or response.content_type.startswith(_PAGE_PARTS)
+            is_page = not (is_front or is_shared or response.is_script or response.next_url)
+            if not (is_page and self._intent.needs_login(url.path) and self._has_room(url)):
+                return
+        if not site.client.select_headers(url):
+            await self._check_page(url, response)
+        elif anonymous := await site.get(url, is_anonymous=True):
+            await self._check_page(url, anonymous)
+
+    async def conclude(self) -> None:
+        """Note the earlier findings that stay undecided. A login on every path decides all of them."""
+        site = self._site
+        if self._earlier[LOGIN_CHECK] and self._front and judge_access(self._front) is Access.LOGIN:
+            missing = await request_page(site.client, choose_missing(site.root), is_anonymous=True)
+            if missing and judge_access(missing.response) is Access.LOGIN:
+                for url in self._earlier[LOGIN_CHECK].keys() - self._judged:
+                    if not self._may_repeat(url):
+                        self._settle(LOGIN_CHECK, url, Access.LOGIN)
+        site.unfinished.update(check_id for check_id, entries in self._earlier.items() if entries)
+
+    async def _check_other_port(self, front: WebResponse) -> None:
+        site, port = self._site, self._intent.login_port
+        check, access = self._checks.get(BYPASS_CHECK), judge_access(front)
+        if check is None or access is None or not (port or self._earlier[BYPASS_CHECK]):
+            return
+        self._settle(BYPASS_CHECK, site.root, access)
+        if front.is_html and access in (Access.OPEN, Access.UNKNOWN):
+            evidence = (
+                f"Port {port or 'of the main site'} asks for a login, and port {site.root.port} does not."
+            )
+            await site.record(check, site.root, evidence, prove_http(check, front))
+
+    async def _check_page(self, url: Url, response: WebResponse) -> None:
+        site, check = self._site, self._checks.get(LOGIN_CHECK)
+        is_earlier, needs_login = url in self._earlier[LOGIN_CHECK], self._intent.needs_login(url.path)
+        if check is None or not (is_earlier or self._intent.public_paths):
+            return
+        self._judged.add(url)
+        access, missing = judge_access(response), site.witnesses["/"].missing
+        if access is Access.OPEN and url != site.root and missing and missing.response.body == response.body:
+            access = Access.NONE
+        if access is Access.UNKNOWN and needs_login:
+            site.job.omissions.add(_CANNOT_TELL, url)
+        elif access is not None and access is not Access.UNKNOWN:
+            self._settle(LOGIN_CHECK, url, access)
+        if access is Access.OPEN and (is_earlier or needs_login):
+            self._sections[_get_section(url)] += needs_login
+            evidence = f"{url.path} opens without a login."
+            await site.record(check, url, evidence, prove_http(check, response), tags=[PER_SITE])
+
+    def _settle(self, check_id: str, url: Url, access: Access) -> None:
+        self._site.covered.add(check_id)
+        # A login is the very remedy, although it changes how the site looks.
+        if (entry := self._earlier[check_id].pop(url, None)) and access is Access.LOGIN:
+            self._site.verified.add(entry)
+
+    def _has_room(self, url: Url) -> bool:
+        return self._sections.total() < MAX_EXAMPLES and self._sections[_get_section(url)] < _MAX_PER_SECTION
+
+    def _may_repeat(self, url: Url) -> bool:
+        """An intrusive scan may have found a page that is an action."""
+        is_allowed = self._site.client.may_follow(url) or is_file(url) or url.path in self._guessed
+        return is_allowed and url not in self._judged
+
+
+def _get_section(url: Url) -> str:
+    return url.path.split("/")[1]
