@@ -108,7 +108,7 @@ def review(
     limit: Limit = 200,
     as_json: JsonFlag = False,
 ) -> None:
-    """List the open ports and whether their sites open without a login, or decide about some of them.
+    """List the open ports and the sites that anyone can read, or decide about some of them.
 
     A decision changes only its own host.
     """
@@ -118,7 +118,7 @@ def review(
         return
     with open_client() as client:
         ids = {choice: [_find_port(client, each) for each in texts] for choice, texts in wanted.items()}
-        bodies = [
+        bodies: list[Json] = [
             {"services": each, "choice": choice, "reason": reason} for choice, each in ids.items() if each
         ]
         results = [client.post(f"{_PORTS_PATH}/decisions", body) for body in bodies]

@@ -61,7 +61,7 @@ async def _store(
 
 
 def _describe(host: str, port: PortRecord) -> FindingRecord:
-    command = f"nmap -n -Pn {'-6 ' * (':' in port.address)}-p {port.port} {port.address}"
+    command = f"nc -v -z -w 5 {port.address} {port.port}"
     proof = Proof(f"> Connection to port {port.port}\n< {port.service or 'Accepted'}", command)
     evidence = f"Port {port.port} accepts connections."
     return parse_finding_record(

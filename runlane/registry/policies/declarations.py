@@ -259,9 +259,14 @@ async def _announce(
         count=len(violations),
         description=f"{named}{more}. Each becomes a finding when the next scan confirms it.",
     )
-    about = {"subject": names.declaration_subject(row.id), "ordinal": row.created_at.isoformat()}
-    leaf = EVENT_CATALOG.target.violations_expected
-    await outbox.insert(conn, [envelope(leaf, payload, workspace_id=workspace_id, **about)])
+    event = envelope(
+        EVENT_CATALOG.target.violations_expected,
+        payload,
+        workspace_id=workspace_id,
+        subject=names.declaration_subject(row.id),
+        ordinal=row.created_at.isoformat(),
+    )
+    await outbox.insert(conn, [event])
 
 
 def _normalize(rule: Rule) -> Rule:

@@ -41,6 +41,8 @@ class LoginChecks:
         self._checks = {check.id: check for check in checks}
         self._earlier: dict[str, dict[Url, str]] = {LOGIN_CHECK: {}, BYPASS_CHECK: {}}
         """The findings' entries of `known_findings` that the job has yet to decide, by check and URL."""
+        self._idle: set[str] = set()
+        """The checks that have nothing to look for, and so pass wherever others have run."""
         self._judged: set[Url] = set()
         self._sections = Counter[str]()
         self._front: WebResponse | None = None
@@ -52,8 +54,9 @@ class LoginChecks:
             check_id, _, text = entry.partition(" ")
             if check_id in self._checks and (url := site.root.join(text)):
                 self._earlier[check_id][replace(site.root, path=url.path, query=url.query)] = entry
-        if not (self._intent.public_paths or self._intent.login_port or any(self._earlier.values())):
-            self._checks = {}
+        expected = {LOGIN_CHECK: self._intent.public_paths, BYPASS_CHECK: self._intent.login_port}
+        self._idle = {each for each in self._checks if not (expected[each] or self._earlier[each])}
+        self._checks = {name: check for name, check in self._checks.items() if name not in self._idle}
         if self._checks and site.client.select_headers(site.root):
             front = await request_page(site.client, site.root, is_anonymous=True, is_entry=True)
         if not (self._checks and front):
@@ -93,12 +96,13 @@ class LoginChecks:
                 for url in self._earlier[LOGIN_CHECK].keys() - self._judged:
                     if not self._may_repeat(url):
                         self._settle(LOGIN_CHECK, url, Access.LOGIN)
+        site.covered |= self._idle if site.covered else set()
         site.unfinished.update(check_id for check_id, entries in self._earlier.items() if entries)
 
     async def _check_other_port(self, front: WebResponse) -> None:
         site, port = self._site, self._intent.login_port
         check, access = self._checks.get(BYPASS_CHECK), judge_access(front)
-        if check is None or access is None or not (port or self._earlier[BYPASS_CHECK]):
+        if check is None or access is None:
             return
         self._settle(BYPASS_CHECK, site.root, access)
         if front.is_html and access in (Access.OPEN, Access.UNKNOWN):
@@ -110,7 +114,7 @@ class LoginChecks:
     async def _check_page(self, url: Url, response: WebResponse) -> None:
         site, check = self._site, self._checks.get(LOGIN_CHECK)
         is_earlier, needs_login = url in self._earlier[LOGIN_CHECK], self._intent.needs_login(url.path)
-        if check is None or not (is_earlier or self._intent.public_paths):
+        if check is None:
             return
         self._judged.add(url)
         access, missing = judge_access(response), site.witnesses["/"].missing
