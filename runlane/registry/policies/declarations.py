@@ -79,6 +79,7 @@ class OpenPort:
     port: int
     service: str | None = described("The application protocol, such as `ssh`.")
     title: str | None
+    status: int | None = described("The HTTP status of the front page.")
     access: str | None = described("For a site's front page: `open`, `login`, `unknown` or `none`.")
     standing: Standing
     decision: Decision | None = described("What a person has said about this port.")
@@ -89,7 +90,10 @@ class OpenPort:
         if intent.is_forbidden:
             standing = Standing.PORT_NOT_ALLOWED
         elif intent.needs_login("/") and self.access in (Access.OPEN, Access.UNKNOWN):
-            standing = Standing.LOGIN_MISSING if self.access == Access.OPEN else Standing.CANNOT_TELL
+            # The inventory does not know whether a redirect leads to a public path.
+            may_be_public = (self.status or 0) // 100 == 3 and all(intent.public_paths)
+            is_known = self.access == Access.OPEN and not may_be_public
+            standing = Standing.LOGIN_MISSING if is_known else Standing.CANNOT_TELL
         return replace(self, standing=standing, decision=decision)
 
     def describe(self) -> str:
@@ -227,7 +231,15 @@ def _to_port(row: Record) -> OpenPort:
 def _select_ports(workspace_id: UUID, filters: InventoryFilter) -> Statement:
     services = asset_services.c
     named = (services.asset_id.label("host_id"), assets.c.value.label("host"))
-    columns = (services.id, *named, services.port, services.service, services.title, services.access)
+    columns = (
+        services.id,
+        *named,
+        services.port,
+        services.service,
+        services.title,
+        services.status,
+        services.access,
+    )
     uncompared = (literal(str(Standing.UNDECLARED)).label("standing"), null().label("decision"))
     return queries.select_service_columns(workspace_id, filters, *columns, *uncompared).where(
         services.protocol == "tcp"

@@ -32,7 +32,7 @@ _LOGIN: Final = r"log[ _-]?[io]n|sign[ _-]?in|anmeld(?:en|ung)|connexion|iniciar
 _LOGIN_TITLE: Final = re.compile(rf"(?i)(?<![a-z])(?:{_LOGIN})(?![a-z])")
 _LOGIN_PATH: Final = re.compile(
     rf"(?i)/(?:[\w-]*(?<![a-z]))?(?:{_LOGIN}|sign[_-]?up|register|sso|saml2?|o?auth2?|oidc|authorize"
-    r"|(?:forgot|lost|reset)[_-]?password|password(?:[_-]?reset)?)(?:[/.;]|$)"
+    r"|(?:forgot(?:ten)?|lost|reset|recover)(?:[_-]?password)?|password(?:[_-]?reset)?)(?:[/.;]|$)"
 )
 """A login page, and those that it needs beside it."""
 _LOGIN_QUERY: Final = re.compile(r"(?i)(?:^|&)(?:client_id|SAMLRequest|SAMLart)=")
@@ -50,6 +50,8 @@ def judge_access(response: WebResponse) -> Access | None:
         return None
     if response.status in (401, 407):
         return Access.LOGIN
+    if has_content_despite_redirect(response):
+        return Access.OPEN
     if target := response.next_url:
         return Access.LOGIN if _leads_to_login(response.url, target) else Access.NONE
     if not response.is_html:
@@ -65,6 +67,12 @@ def judge_access(response: WebResponse) -> Access | None:
     if DEFAULT_PAGE.match(response.page.title or ""):
         return Access.NONE
     return Access.UNKNOWN if _is_shell(response) else Access.OPEN
+
+
+def has_content_despite_redirect(response: WebResponse) -> bool:
+    """Return whether a page was sent with its redirect, as when a script forgets to exit after that."""
+    is_page = response.redirect is not None and response.is_html
+    return is_page and (_has_data(response) or _count_text(response, _MAX_LOGIN_TEXT) > _MAX_LOGIN_TEXT)
 
 
 def _leads_to_login(url: Url, target: Url) -> bool:

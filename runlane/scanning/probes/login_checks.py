@@ -4,12 +4,13 @@ An earlier finding is reported for as long as its page opens, whatever the job's
 end it for that reason, so that a looser declaration never counts as a fix.
 """
 
+import re
 from collections import Counter
 from collections.abc import Container, Iterable
 from dataclasses import replace
 from typing import Final
 
-from runlane.scanning.probes.access import judge_access
+from runlane.scanning.probes.access import has_content_despite_redirect, judge_access
 from runlane.scanning.probes.proofs import prove_http
 from runlane.scanning.probes.responses import WebResponse
 from runlane.scanning.probes.web_site import Site
@@ -25,6 +26,7 @@ MAX_EXAMPLES: Final = 20
 _MAX_PER_SECTION: Final = 3
 _FOR_EVERYONE: Final = ("/robots.txt", "/sitemap", "/favicon.", "/.well-known/")
 _PAGE_PARTS: Final = ("image/", "font/", "text/css", "application/manifest")
+_RECORDS: Final = re.compile(rb'\s*+(?:\{[^\[]{0,200}"(?:data|items|results|rows)":\s*+)?\[\s*+\{')
 _CANNOT_TELL: Final = (
     "It must ask for a login, but a script draws the page or its login is optional. Check it by hand."
 )
@@ -47,8 +49,11 @@ class LoginChecks:
         self._sections = Counter[str]()
         self._front: WebResponse | None = None
 
-    async def check_start(self) -> None:
-        """Judge the front page, and the pages of earlier findings that are harmless to request."""
+    async def check_start(self, index: WebResponse | None) -> None:
+        """Judge the front page, and the pages of earlier findings that are harmless to request.
+
+        `index` is the response for `/`, before any redirect.
+        """
         site, front = self._site, self._site.witnesses["/"].front
         for entry in site.job.target.known_findings:
             check_id, _, text = entry.partition(" ")
@@ -57,30 +62,26 @@ class LoginChecks:
         expected = {LOGIN_CHECK: self._intent.public_paths, BYPASS_CHECK: self._intent.login_port}
         self._idle = {each for each in self._checks if not (expected[each] or self._earlier[each])}
         self._checks = {name: check for name, check in self._checks.items() if name not in self._idle}
-        if self._checks and site.client.select_headers(site.root):
-            front = await request_page(site.client, site.root, is_anonymous=True, is_entry=True)
-        if not (self._checks and front):
+        self._front = await self._request(site.root, index, front) if self._checks and front else None
+        if self._front is None:
             return
-        self._front = front.response
-        await self._check_other_port(front.response)
-        await self._check_page(site.root, front.response)
+        await self._check_other_port(self._front)
+        await self._check_page(site.root, self._front)
         for url in [each for each in self._earlier[LOGIN_CHECK] if self._may_repeat(each)]:
             site.client.robots.release(url)
-            is_anonymous = bool(site.client.select_headers(url))
-            if response := await site.get(url, is_anonymous=is_anonymous):
-                page = await Page.follow(site.client, response, is_anonymous=is_anonymous)
-                await self._check_page(url, page.response)
+            if response := await self._request(url):
+                await self._check_page(url, response)
 
-    async def add(self, response: WebResponse) -> None:
-        """Judge a page of the crawl."""
+    async def add(self, response: WebResponse, *, is_loaded: bool) -> None:
+        """Judge a response of the crawl. `is_loaded` says that a page loads it, as it does its scripts."""
         site, url = self._site, response.url
         if self._front is None or url in self._judged:
             return
         if url not in self._earlier[LOGIN_CHECK]:
             is_front = url == self._front.url or response.body == self._front.body
-            is_shared = url.path.startswith(_FOR_EVERYONE) or response.content_type.startswith(_PAGE_PARTS)
-            is_page = not (is_front or is_shared or response.is_script or response.next_url)
-            if not (is_page and self._intent.needs_login(url.path) and self._has_room(url)):
+            if is_front or not (self._intent.needs_login(url.path) and self._has_room(url)):
+                return
+            if not _is_content(response, is_loaded=is_loaded):
                 return
         if not site.client.select_headers(url):
             await self._check_page(url, response)
@@ -99,6 +100,21 @@ class LoginChecks:
         site.covered |= self._idle if site.covered else set()
         site.unfinished.update(check_id for check_id, entries in self._earlier.items() if entries)
 
+    async def _request(
+        self, url: Url, first: WebResponse | None = None, followed: Page | None = None
+    ) -> WebResponse | None:
+        """Return what a visitor can read at a URL. `first` and `followed` are what the job itself has got."""
+        site, is_anonymous = self._site, bool(self._site.client.select_headers(url))
+        if first is None or is_anonymous:
+            first = await site.get(url, is_anonymous=is_anonymous)
+        if first is None or has_content_despite_redirect(first):
+            return first
+        if followed is None or is_anonymous:
+            followed = await Page.follow(
+                site.client, first, is_entry=url == site.root, is_anonymous=is_anonymous
+            )
+        return followed.response
+
     async def _check_other_port(self, front: WebResponse) -> None:
         site, port = self._site, self._intent.login_port
         check, access = self._checks.get(BYPASS_CHECK), judge_access(front)
@@ -113,9 +129,13 @@ class LoginChecks:
 
     async def _check_page(self, url: Url, response: WebResponse) -> None:
         site, check = self._site, self._checks.get(LOGIN_CHECK)
-        is_earlier, needs_login = url in self._earlier[LOGIN_CHECK], self._intent.needs_login(url.path)
         if check is None:
             return
+        place = url
+        # A front page that redirects is one with its destination, and is public if either path is.
+        if self._front and response.url == self._front.url:
+            place = response.url if self._intent.needs_login("/") else site.root
+        is_earlier, needs_login = url in self._earlier[LOGIN_CHECK], self._intent.needs_login(place.path)
         self._judged.add(url)
         access, missing = judge_access(response), site.witnesses["/"].missing
         if access is Access.OPEN and url != site.root and missing and missing.response.body == response.body:
@@ -125,9 +145,9 @@ class LoginChecks:
         elif access is not None and access is not Access.UNKNOWN:
             self._settle(LOGIN_CHECK, url, access)
         if access is Access.OPEN and (is_earlier or needs_login):
-            self._sections[_get_section(url)] += needs_login
-            evidence = f"{url.path} opens without a login."
-            await site.record(check, url, evidence, prove_http(check, response), tags=[PER_SITE])
+            self._sections[_get_section(place)] += needs_login
+            evidence = f"{place.path} opens without a login."
+            await site.record(check, place, evidence, prove_http(check, response), tags=[PER_SITE])
 
     def _settle(self, check_id: str, url: Url, access: Access) -> None:
         self._site.covered.add(check_id)
@@ -142,6 +162,16 @@ class LoginChecks:
         """An intrusive scan may have found a page that is an action."""
         is_allowed = self._site.client.may_follow(url) or is_file(url) or url.path in self._guessed
         return is_allowed and url not in self._judged
+
+
+def _is_content(response: WebResponse, *, is_loaded: bool) -> bool:
+    """Return whether a response is more than what a login page may need too, such as its translations."""
+    if is_loaded:
+        return response.url.path.endswith(".csv") or _RECORDS.match(response.body) is not None
+    if response.next_url:
+        return has_content_despite_redirect(response)
+    is_shared = response.url.path.startswith(_FOR_EVERYONE) or response.content_type.startswith(_PAGE_PARTS)
+    return not (is_shared or response.is_script)
 
 
 def _get_section(url: Url) -> str:

@@ -1,4 +1,4 @@
-"""Detection of records about people, in JSON lists and in tables of HTML or CSV. Evidence quotes no value."""
+"""Detection of records about people, in JSON, HTML, CSV and XML. Evidence quotes no value."""
 
 import re
 from collections.abc import Iterator
@@ -36,6 +36,11 @@ _TABLE_HINT: Final = (
 )
 """What every table of interest has. Looking for it is much cheaper than reading the tables."""
 _CSV_START: Final = re.compile(rb"(?:\xef\xbb\xbf)?[^\x00-\x08<{\[,;\t|]{0,200}+[,;\t|]")
+_XML_START: Final = re.compile(
+    rb"(?:\xef\xbb\xbf)?\s*+(?:<\?xml[^>]*+>\s*+)?+<(?!rss|feed|rdf|svg|project)\w"
+)
+"""The start of data. A feed or a package's description names its authors on purpose."""
+_XML_FIELD: Final = re.compile(r'<([\w:-]{1,60}+)>([^<]{0,400}+)</|\s([\w:-]{1,60}+)="([^"]{0,400}+)"')
 _ADDRESS: Final = re.compile(r"([\w.+-]{1,64}+)@((?:[\w-]{1,63}+\.){1,8}[a-z]{2,63})")
 _SHARED_MAILBOX: Final = re.compile(r"info|[ck]onta[ck]t|sales|office|hello|support|service|mail|press|post")
 _NAME_COLUMN: Final = re.compile(
@@ -43,12 +48,18 @@ _NAME_COLUMN: Final = re.compile(
 )
 _CREDENTIAL_COLUMN: Final = re.compile(
     r"(?:hashed)?pass(?:word|wd)(?:hash|digest)?|ssn|socialsecurity\w{0,10}"
+    r"|(?:ni|passport|nationalid|nationalinsurance)(?:number|no)|nino"
 )
 _DETAIL_COLUMN: Final = re.compile(r"birth(?:date|day)|dateofbirth|dob|\w{0,10}(salary)|iban")
 _CONTACT_COLUMN: Final = re.compile(
     r"role|position|(?:job)?title|department|office|subject|topic|from|author|maintainer|website"
 )
 """The columns of a list that tells visitors whom to write to, or who has written in public."""
+_CONTACT_PAGE: Final = re.compile(
+    r"(?i)(?<![a-z])(?:staff|team|faculty|board|committee|council(?:l?ors)?|trustees|officers|governors"
+    r"|speakers|authors|dealers|contact us)(?![a-z])"
+)
+_SAMPLE_DOMAINS: Final = frozenset({"example.com", "example.net", "example.org"})
 _ARTICLE: Final = r"(?i)<meta[^>]*(?:og:|generator)|rel=.?canonical|<(?:article|pre)\b"
 """The signs of a page that is written for the public, such as a tutorial with sample data."""
 
@@ -69,7 +80,8 @@ def find_personal_records(response: WebResponse) -> str | None:
     outsiders: dict[str, str] = {}
     for match in _PERSONAL_FIELD.finditer(response.text) if _RECORDS_START.match(response.body) else ():
         password, field, address = match.groups("")
-        is_outsider = not is_under(response.url.host, address.partition("@")[2].lower())
+        mailbox, _, domain = address.lower().partition("@")
+        is_outsider = not (is_under(response.url.host, domain) or _SHARED_MAILBOX.fullmatch(mailbox))
         is_second = is_outsider and outsiders.setdefault(field, address) != address
         if password or is_second or response.url.path.rstrip("/").endswith("/users"):
             return f"The response lists records with the field {password or field}."
@@ -97,7 +109,7 @@ def list_private_fields(response: WebResponse) -> list[str]:
 
 
 def find_personal_table(response: WebResponse) -> str | None:
-    """Return evidence if a page or a CSV file has a table of people that does not look published."""
+    """Return evidence if a page, or a CSV or XML file, has a table of people that does not look published."""
     return next((each.evidence for each in _judge_tables(response)), None)
 
 
@@ -113,8 +125,8 @@ def _judge_tables(response: WebResponse) -> Iterator[_Listing]:
         tables = read_tables(response.text, _SAMPLE_ROWS) if find(_TABLE_HINT, response.body) else []
         is_article = bool(tables) and find(_ARTICLE, response.body) is not None
         readable = (each for each in tables if each.has_controls or not is_article)
-        yield from filter(None, (_judge(each, response.url.host, is_page=True) for each in readable))
-    elif (table := _read_csv(response)) and (listing := _judge(table, response.url.host, is_page=False)):
+        yield from filter(None, (_judge(each, response) for each in readable))
+    elif (table := _read_csv(response) or _read_xml(response)) and (listing := _judge(table, response)):
         yield listing
 
 
@@ -129,7 +141,21 @@ def _read_csv(response: WebResponse) -> Table | None:
     return Table(rows)
 
 
-def _judge(table: Table, host: str, *, is_page: bool) -> _Listing | None:
+def _read_xml(response: WebResponse) -> Table | None:
+    """Read repeated elements as rows, and the elements or attributes in them as columns."""
+    start = response.body[:_SAMPLE_CHARS]
+    if response.is_html or not _XML_START.match(start) or not find(_TABLE_HINT, start):
+        return None
+    records: list[dict[str, str]] = [{}]
+    for element, text, attribute, value in _XML_FIELD.findall(response.text[:_SAMPLE_CHARS]):
+        if (name := element or attribute) in records[-1]:
+            records.append({})
+        records[-1][name] = (text or value).strip()
+    headings = list(records[len(records) // 2])  # The first one also has the fields of the root.
+    return Table([headings, *([each.get(name, "") for name in headings] for each in records[:_SAMPLE_ROWS])])
+
+
+def _judge(table: Table, response: WebResponse) -> _Listing | None:
     headings, *rows = [row for row in table.rows if row[1:]] or [[]]
     if len(rows) < 2:
         return None
@@ -139,6 +165,8 @@ def _judge(table: Table, host: str, *, is_page: bool) -> _Listing | None:
     }
     addresses = max(map(_find_own_addresses, columns.values()), key=len)
     has_addresses = 2 * len(addresses) > len(rows)
+    if has_addresses and not table.has_controls and {domain for _, domain in addresses} <= _SAMPLE_DOMAINS:
+        return None
     filled = [
         name
         for (_, name), cells in columns.items()
@@ -154,8 +182,10 @@ def _judge(table: Table, host: str, *, is_page: bool) -> _Listing | None:
         return None
     if table.has_controls:
         return _Listing("The page lists people with their email addresses, and offers to change them.", True)
-    others = [domain for _, domain in addresses if not is_under(host, domain)]
+    others = [domain for _, domain in addresses if not is_under(response.url.host, domain)]
     is_directory = table.has_mail_links or any(_CONTACT_COLUMN.fullmatch(name) for _, name in columns)
+    is_directory |= _CONTACT_PAGE.search(f"{response.page.title} {response.url.path}") is not None
+    is_page = response.is_html and not _CSV_START.match(response.body)
     # The staff of one organization share a domain, which need not be the site's.
     if len(others) < 2 or (is_page and (is_directory or len(set(others)) < 2)):
         return None

@@ -33,10 +33,19 @@ _READ_CALL: Final = (
     rf"(?:fetch|\.get)\((?:`\$\{{[\w.]+\}}|(?:[\w.]+\s*\+\s*)?{_QUOTE})({_PATH})(?:{_QUOTE}\)|\?)"
 )
 _RELATIVE_CALL: Final = (
-    r"(?:(?:^|[^\w.$]|window\.)(?:fetch|axios|(?:axios|\$http|\$|jQuery)\.get(?:JSON)?)\("
+    r"(?:(?:^|[^\w.$]|window\s*\.)(?:fetch|axios|(?:axios|\$http|\$|jQuery)\s*\.get(?:JSON)?)\("
     rf"|\.open\({_QUOTE}(?i:GET){_QUOTE},)\s*{_QUOTE}((?:\.\.?/)*\w[\w/.%-]*)(?:{_QUOTE}\s*[),]|\?)"
 )
 """A request for a relative URL. Only known clients count, because `map.get("key")` looks the same."""
+_NAVIGATION: Final = (
+    r"(?:\blocation(?:\.href)?\s*=|\b(?:location\.(?:assign|replace)|window\.open)\()"
+    rf"\s*{_QUOTE}(/\w[\w/.%-]*)(?:{_QUOTE}\s*(?:[;,)}}\n]|$)|\?)"
+)
+"""A page to which a script sends the visitor."""
+_FRAGMENT: Final = (
+    rf"(?i)(?:\s(?:data-)?hx-get|<turbo-frame\b[^<>]*\ssrc)\s*=\s*{_QUOTE}?((?:\.\.?)?/?\w[\w/.%-]*)[\s\"'?>]"
+)
+"""A part of a page that htmx or Turbo loads."""
 _API_ROOT: Final = re.compile(r".*/(?:api|rest|v[0-9])\b/?")
 _COMPUTED_CALL: Final = (
     rf"\bfetch\((?:[\w$]+\s*[,)+]|{_QUOTE}[\w/?=-]*(?:\$|{_QUOTE}\s*\+))|\.open\([\w$]+\.method"
@@ -76,6 +85,11 @@ class ScriptReader:
         """
         url, is_json = response.url, response.content_type.endswith("json")
         if response.is_html:
+            parts = (
+                response.links.resolve(document, each[0])
+                for each in self._find(_FRAGMENT, response.body, url)
+            )
+            yield from ((part, False) for part in parts if part)
             source = "\n".join(response.page.scripts).encode(errors="replace")
         else:
             source = (
@@ -133,6 +147,7 @@ class ScriptReader:
             is_whole = path.startswith("http") or _API_ROOT.match(path)
             yield from (path,) if is_whole else (path, self._api_root + path)
         yield from filterfalse(FILE_NAME.search, self._find_readable(_RELATIVE_CALL, methods, url))
+        yield from (each[0] for each in self._find(_NAVIGATION, methods.source, url))
 
     def _list_chunks(self, source: bytes, url: Url) -> Iterator[tuple[Url, str]]:
         """Yield the name of each of webpack's lazy chunks, with the script that would load it."""

@@ -162,13 +162,13 @@ def _list_rules(job: ProbeJob, host: str) -> Iterator[tuple[Check, HttpRule]]:
 async def _check_site(site: Site, logins: LoginChecks) -> ProbeResult:
     findings = site.job.target.known_findings
     survey = _Survey(PageChecks(site), ApiChecks(site), logins)
-    await _check_start(site, "/")
+    index = await _check_start(site, "/")
     await _check_denied_root(site)
     for start in site.client.start_urls:
         parent, _, name = start.path.rpartition("/")
         if (directory := f"{parent}/" if "." in name else f"{start.path.rstrip('/')}/") != "/":
             await _check_start(site, directory)
-    await logins.check_start()
+    await logins.check_start(index)
     unsettled = await recheck_findings(site, findings)
     is_confirmed = await _is_confirmed(site)
     if findings and not is_confirmed and (change := await find_change(site)):
@@ -275,8 +275,8 @@ async def _ignore_url(_link: Link, _response: WebResponse | None) -> None:
     pass
 
 
-async def _check_start(site: Site, directory: str) -> None:
-    """Check the application at the site's root or at a start URL."""
+async def _check_start(site: Site, directory: str) -> WebResponse | None:
+    """Check the application at the site's root or at a start URL, and return the directory's response."""
     page = site.index = await site.get(site.locate(directory, "/"))
     if page is not None and (page.status, directory, site.root.scheme) == (404, "/", "https"):
         page = site.index = await _find_plain_root(site) or page
@@ -292,7 +292,9 @@ async def _check_start(site: Site, directory: str) -> None:
         page = chain[-1]
     site.witnesses[directory] = await Witness.take(site.client, site.locate(directory, "/"), page)
     site.has_moved = directory == "/" and await _redirects_everything(site, site.witnesses["/"])
+    index = site.index
     await _check_application(site, directory, site.witnesses[directory])
+    return index
 
 
 async def _find_plain_root(site: Site) -> WebResponse | None:
@@ -410,8 +412,7 @@ async def _visit(site: Site, survey: _Survey, link: Link, response: WebResponse 
     if response is not None:
         survey.page_checks.add(response)
         survey.api_checks.add(response)
-        if not link.is_file:
-            await survey.logins.add(response)
+        await survey.logins.add(response, is_loaded=link.is_file)
         # The front page has checks of its own.
         if response.content_type.endswith("json") and link.url.path != "/" and not link.is_file:
             await request_again(site, "endpoints", link.url)

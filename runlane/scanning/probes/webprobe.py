@@ -11,7 +11,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
-from runlane.scanning.probes.access import judge_access
+from runlane.scanning.probes.access import has_content_despite_redirect, judge_access
 from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult, ProbeTarget
 from runlane.scanning.probes.options import PATH_OPTIONS
 from runlane.scanning.probes.redirects import MAX_REDIRECTS, follow_redirects
@@ -26,7 +26,6 @@ from runlane.scanning.probes.web import (
     candidate_urls,
     web_result,
 )
-from runlane.scanning.probes.web_witness import request_page
 from runlane.scanning.probes.webcrawl import find_names
 from runlane.scanning.tools import WEBSITE, Category, FanOut, Probe, Tool
 from runlane.scanning.tools.adapters.options import HEADER_OPTIONS
@@ -120,7 +119,7 @@ async def _build_record(client: WebClient, chain: list[WebResponse], domain: str
     note_certificate_omissions(record["tls"], first.url, client.omissions)
     with client.omissions.isolate(final.url):
         record["title"] = final.page.title
-        record["access"] = await _judge_access(client, same_origin[-1])
+        record["access"] = await _judge_access(client, same_origin)
         if location := final.next_url:
             record["next_url"] = str(location)
         if cut := [response.url for response in chain if response.page.is_truncated]:
@@ -132,12 +131,14 @@ async def _build_record(client: WebClient, chain: list[WebResponse], domain: str
     return record
 
 
-async def _judge_access(client: WebClient, front: WebResponse) -> Access | None:
-    if not client.select_headers(front.url):
-        return judge_access(front)
-    root = replace(front.url, path="/", query="")
-    page = await request_page(client, root, is_anonymous=True, is_entry=True)
-    return judge_access(page.response) if page else None
+async def _judge_access(client: WebClient, chain: list[WebResponse]) -> Access | None:
+    if client.select_headers(root := chain[0].url):
+        try:
+            first = await client.get(root, is_anonymous=True)
+        except EgressDenied, NoHttpResponse:
+            return None
+        chain, _ = await follow_redirects(client, first, same_origin=True, is_entry=True, is_anonymous=True)
+    return judge_access(next(filter(has_content_despite_redirect, chain), chain[-1]))
 
 
 async def _request_version_paths(client: WebClient, root: WebResponse) -> list[WebResponse]:

@@ -221,3 +221,50 @@ async def test_relative_url_in_a_script_is_resolved_against_its_page(call, is_re
 
     assert found == ["api-data-no-auth /shop/db possible"] * is_request
     assert ("/shop/db" in requested, "/js/db" in requested) == (is_request, False)
+
+
+def xml(template, people=PEOPLE, root="customers"):
+    return plain(
+        f"<?xml version='1.0'?><{root}>{''.join(template.format(*each) for each in people)}</{root}>"
+    )
+
+
+SAMPLES = [(name, f"user{number}@example.com") for number, (name, _) in enumerate(PEOPLE)]
+DEALERS = [{"name": name, "email": f"info@{address.partition('@')[2]}"} for name, address in PEOPLE]
+
+
+@pytest.mark.parametrize(
+    ("reply", "verdict"),
+    [
+        (xml("<c><name>{}</name><email>{}</email><dob>1990-01-02</dob></c>"), ""),
+        (xml('<c name="{}" email="{}"/>'), " possible"),
+        (plain(csv("name,salary,ni_number", [(name, "31000") for name, _ in PEOPLE], "AB123401C")), ""),
+        (page(table("Name,Email,", SAMPLES, DELETE)), ""),
+        (xml("<entry><name>{}</name><email>{}</email></entry>", root="feed"), None),
+        (plain(csv("name,email,dob", SAMPLES, "1990-01-02")), None),
+        (page(table("Name,Email", PEOPLE).replace("List", "Councillors")), None),
+        (plain(json.dumps(DEALERS)), None),
+    ],
+)
+async def test_people_are_told_from_samples_and_contacts_in_each_format(reply, verdict):
+    found, _, _ = await scan(link_to("/list", reply), only=["records-table-no-auth", "api-data-no-auth"])
+
+    assert found == ([] if verdict is None else [f"records-table-no-auth /list{verdict}"])
+
+
+@pytest.mark.parametrize(
+    ("markup", "is_requested"),
+    [
+        ('<div hx-get="/rows" hx-trigger="load"></div>', True),
+        ("<turbo-frame id=a src='rows?page=1'></turbo-frame>", True),
+        ('<script>button.onclick = () => { window.location.href = "/rows"; }</script>', True),
+        ("<script>window\n  .fetch('rows')\n  .then(show)</script>", True),
+        ('<script>api = "/api/v1"; fetch("/rows")</script>', True),
+        ('<button hx-post="/rows">Add</button>', False),
+        ('<script>location.href = "/rows" + id + "/archive"</script>', False),
+    ],
+)
+async def test_urls_that_a_page_loads_or_opens_by_script_are_crawled(markup, is_requested):
+    _, requested, _ = await scan({"/": page(f"<title>Home</title>{markup}")}, only=["records-table-no-auth"])
+
+    assert ("/rows" in requested) == is_requested

@@ -1,5 +1,7 @@
 """Whether a response opens without a login, and which pages depart from what their owner intends."""
 
+from dataclasses import replace
+
 import pytest
 
 from runlane.scanning.probes import webcheck, webprobe
@@ -54,6 +56,7 @@ async def find_open(files, public=(), *, intent=None, **options):
         (page(f"<title>How to log in to the VPN</title>{PROSE}"), "open"),
         (page("<title>Wiki</title><a href=/login>Log in</a><p>Welcome</p>"), "open"),
         (data('{"orders": [1, 2]}'), "open"),
+        (replace(redirect("/users/sign_in"), body=PROSE.encode()), "open"),
         (DENIED, "login"),
         (page(f"<title>Portal</title>{PASSWORD}"), "login"),
         (page(f"<title>Sign in</title>{PASSWORD}{PROSE}"), "login"),
@@ -114,7 +117,8 @@ SHOP = {
     ),
     "/a.css": Reply(b"a{}", headers={"Content-Type": "text/css"}),
     "/products/": page("<title>Products</title><p>Tea</p>"),
-    "/login": page(f"<title>Shop</title>{PASSWORD}<a href=/signup>New</a>"),
+    "/login": page(f"<title>Shop</title>{PASSWORD}<a href=/signup>New</a><a href=/forgot.html>?</a>"),
+    "/forgot.html": page("<title>Shop</title><p>Enter your address</p><input type=email>"),
     "/signup": page(f"<title>Shop</title>{PASSWORD}"),
     "/grafana/": page("<title>Dashboards</title><p>Revenue</p>"),
 }
@@ -124,6 +128,31 @@ async def test_linked_and_guessed_pages_outside_the_public_paths_are_reported():
     assert (await find_open(SHOP, ["/"]))[0] == ["/grafana/", "/products/"]
     assert (await find_open(SHOP, ["/", "/products"]))[0] == ["/grafana/"]
     assert (await find_open(SHOP | {"/grafana/": DENIED}, ["/", "/products"]))[0] == []
+
+
+@pytest.mark.parametrize(
+    ("public", "known", "expected"),
+    [
+        ([], [], ["/products/"]),
+        (["/"], [], []),
+        (["/products"], [], []),
+        (["/"], ["/products/"], ["/"]),  # The server ends that finding as allowed.
+    ],
+)
+async def test_front_page_that_redirects_is_public_if_either_path_is(public, known, expected):
+    files = {"/": redirect("/products/"), "/products/": SHOP["/products/"]}
+
+    found, _ = await find_open(files, public, known=[f"{LOGIN_CHECK} {each}" for each in known])
+
+    assert found == expected
+
+
+async def test_login_page_may_load_its_texts_but_no_records():
+    script = '<script>fetch("/en.json");fetch("/margins.json")</script>'
+    files = {"/": page(f"<title>Sign in</title>{PASSWORD}{script}"), "/en.json": data('{"user": "User"}')}
+    files["/margins.json"] = data('[{"item": "tea", "margin": 40}]')
+
+    assert (await find_open(files))[0] == ["/margins.json"]
 
 
 async def test_declaration_costs_no_request_and_its_absence_reports_nothing():

@@ -17,6 +17,7 @@ http:
     - /backup.tar
     - /site.zip
     - /site.tar.gz
+    - /website.zip
     - /www.zip
     - /www.tar.gz
     - /{{name}}.zip
