@@ -36,6 +36,7 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
     ),
     "slug": ("POST", "/v1/connectors", {"manifest": MANIFEST}),
     "definition_id": ("PUT", "/v1/definitions", {"definition": DEFINITION}),
+    "declaration_id": ("PUT", "/v1/declarations", {"ports": "1-65535"}),
     "exclusion_id": ("POST", "/v1/exclusions", {"port": 2222}),
     "integration_id": (
         "POST",

@@ -117,6 +117,9 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("DELETE /v1/platform/exclusions/{made}", None),
     ("POST /v1/blackouts", {"starts_at": "2040-01-01T00:00Z", "ends_at": "2040-01-02T00:00Z"}),
     ("DELETE /v1/blackouts/{window_id}", None),
+    ("PUT /v1/declarations", {"ports": "443"}),
+    ("POST /v1/open-ports/decisions", {"services": ["{service_id}"], "choice": "private"}),
+    ("DELETE /v1/declarations/{declaration_id}", None),
     ("POST /v1/findings/{finding_id}/triage", {"status": "confirmed", "reason": "seen"}),
     ("POST /v1/integrations", {
         "kind": "github", "name": "issues", "config": {"repository": "a/b"}, "secrets": {"token": "t"},

@@ -38,6 +38,7 @@ CONTENT: Final = {
     "/targets": "127.8.0.0/28",
     "/targets/{target_id}": "Critical 1 High 1 Medium 1 Low 4 Hosts 4 Services 8",
     "/targets/{target_id}/records": "shop.acme.test A 127.9.0.2",
+    "/exposure": "all hosts 1-65535 Optional",
     "/policies": "All ports host old.acme.test Fragile",
     "/runs": "Running Release check",
     "/runs/{run_id}": "urls (webcrawl): 1 of 4 failed. That is within the step's failure tolerance.",

@@ -142,6 +142,9 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
         "/exclusions", scope={"hosts": ["old.acme.test"]}, allow_unknown_hosts=True, reason=f"Fragile{label}"
     )
     ids["rate_id"] = (await caller.http.put("/v1/rate-limits", json={"per_second": 900_000})).json()["id"]
+    ids["declaration_id"] = (await caller.http.put("/v1/declarations", json={"ports": "1-65535"})).json()[
+        "id"
+    ]
     ids["window_id"] = await post("/blackouts", starts_at="2099-01-01T00:00Z", ends_at="2099-01-02T00:00Z")
     ids["pause_id"] = await post("/pauses", toolset="nmap", reason=f"Firewall maintenance{label}")
     ids["integration_id"] = await post(
