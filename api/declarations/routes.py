@@ -14,7 +14,7 @@ from api.declarations.schemas import (
     PortDecisions,
     SavedDeclaration,
 )
-from api.dependencies import ReadRuns, WritePolicies
+from api.dependencies import ReadInventory, ReadRuns, WritePolicies
 from api.inventory.schemas import EntryQuery
 from api.problems import problems
 from api.routers import create_router
@@ -64,20 +64,19 @@ async def delete_declaration(
 
 
 @router.get("/open-ports", responses=problems(NotFound))
-async def list_open_ports(access: ReadRuns, query: Annotated[EntryQuery, Query()]) -> Page[OpenPort]:
-    """List each host's open TCP ports, compared with its declarations. Also needs `inventory:read`."""
-    access.principal.require(Permission.INVENTORY_READ)
+async def list_open_ports(access: ReadInventory, query: Annotated[EntryQuery, Query()]) -> Page[OpenPort]:
+    """List each host's open TCP ports, compared with its declarations."""
     return await declarations.list_open_ports(access.conn, access.workspace_id, query.filters, query.page)
 
 
 @router.post("/open-ports/decisions", responses=problems(NotFound))
 async def decide_ports(access: WritePolicies, body: PortDecisions) -> DecidedPorts:
-    """Accept ports as intended, or mark them as private. Also needs `inventory:read`.
+    """Accept ports as intended, or mark them as private.
 
-    It changes only their own hosts, and takes precedence over the declarations.
+    It changes only their own hosts, and takes precedence over the declarations. The ports are returned only
+    to a caller with the permission `inventory:read`.
     """
-    access.principal.require(Permission.INVENTORY_READ)
     rows = await declarations.decide(
         access.conn, access.workspace_id, body.services, body.choice, access.audit_context(body.reason)
     )
-    return DecidedPorts(items=rows)
+    return DecidedPorts(items=rows if access.principal.has(Permission.INVENTORY_READ) else [])

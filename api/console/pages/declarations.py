@@ -141,8 +141,8 @@ async def _decide(choice: Choice, context: Context) -> Form:
 
     async def submit(body: DecisionForm) -> Done:
         request = validate(PortDecisions, {"services": ids, "choice": choice, "reason": body.reason})
-        decided = await rest.decide_ports(context.access, request)
-        return Done(f"Saved the decision for {plural(len(decided.items), 'port')}.")
+        await rest.decide_ports(context.access, request)
+        return Done(f"Saved the decision for {plural(len(ids), 'port')}.")
 
     text = _CHOICES[choice][1].format(plural(len(ids), "port"))
     return Form(text, submit, model=DecisionForm, fields=[IDS, REASON])

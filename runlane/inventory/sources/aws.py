@@ -23,7 +23,8 @@ from runlane.inventory.sources.providers import (
 
 _HOME_REGION: Final = "us-east-1"
 _ESCAPE: Final = re.compile(r"\\([0-3][0-7]{2})")
-_UNKNOWN_PARAMETER_CODES: Final = ("UnknownParameter", "InvalidParameter", "InvalidParameterValue")
+_INVALID_CODES: Final = ("InvalidParameter", "InvalidParameterValue")
+_PUBLIC_KEYS: Final = ("PublicIp", "CarrierIp")
 
 _Call = Callable[..., Awaitable[dict[str, Any]]]
 
@@ -75,7 +76,10 @@ async def _connect(provider: Provider, service: str, region: str) -> _Call:
         except exceptions.ClientError as error:
             code, status = error.response["Error"].get("Code"), error.response["ResponseMetadata"]
             # A compatible endpoint that does not know this parameter hides nothing either.
-            if code in _UNKNOWN_PARAMETER_CODES and parameters.pop("IncludeManagedResources", None):
+            is_unknown = code == "UnknownParameter" or (
+                code in _INVALID_CODES and "NextToken" not in parameters
+            )
+            if is_unknown and parameters.pop("IncludeManagedResources", None):
                 return await call(operation, **parameters)
             # The message is left out, because it can quote the credential.
             reason = f"{error.operation_name} in {region}: {code!s:.60}"
@@ -143,9 +147,8 @@ async def read_addresses(provider: Provider) -> AsyncIterator[Record]:
         regions = [each["RegionName"] for each in await _list_all(call, "describe_regions", "Regions", {})]
     for region in regions:
         call = await _connect(provider, "ec2", region)
-        found = [
-            each.get("PublicIp") for each in await _list_all(call, "describe_addresses", "Addresses", {})
-        ]
+        elastic = await _list_all(call, "describe_addresses", "Addresses", {})
+        found = [each.get(key) for each in elastic for key in _PUBLIC_KEYS]
         for interface in await _list_all(
             call,
             "describe_network_interfaces",
@@ -155,7 +158,7 @@ async def read_addresses(provider: Provider) -> AsyncIterator[Record]:
             IncludeManagedResources=True,  # An account may hide the interfaces that AWS manages for it.
         ):
             parts = (interface, *interface.get("PrivateIpAddresses", ()))
-            found += [each.get("Association", {}).get("PublicIp") for each in parts]
+            found += [each.get("Association", {}).get(key) for each in parts for key in _PUBLIC_KEYS]
             found += [each["Ipv6Address"] for each in interface.get("Ipv6Addresses", ())]
         for address in filter(None, found):
             yield Record(address, ADDRESS, region)

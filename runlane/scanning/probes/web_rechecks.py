@@ -143,6 +143,8 @@ async def _confirm(site: Site, check: Check, url: Url, finding: str) -> bool:
     page = Page(first, "") if first.has_other_host else await Page.follow(site.client, first)
     if find_match(rule, first):
         problem = "still matches for a browser, so the site may be blocking only the scanner"
+    elif rule.detector == "git" and await _serves_repository(site, url):
+        problem = "has gone, but the rest of the repository is still served"
     elif _shows_fix(site, check, page):
         # The folders below a listed one are part of its finding, and would only fill the coverage.
         if rule.detector != "listing" or not finding.startswith(tuple(site.verified)):
@@ -155,6 +157,16 @@ async def _confirm(site: Site, check: Check, url: Url, finding: str) -> bool:
     else:
         return True
     site.problem = Inconclusive(JobReason.BLOCKED, f"{replace(url, query='')} {problem}.")
+    return False
+
+
+async def _serves_repository(site: Site, head: Url) -> bool:
+    """Return whether a repository's other files remain, from which its history can be rebuilt."""
+    for name, start in (("config", b"[core]"), ("index", b"DIRC")):
+        url = replace(head, path=head.path.removesuffix("HEAD") + name)
+        site.client.robots.release(url, with_parents=False)
+        if (response := await site.get(url)) and response.status == 200 and response.body.startswith(start):
+            return True
     return False
 
 

@@ -19,6 +19,7 @@ from runlane.scanning.tools.adapters.adapter import RawRecord
 from runlane.scanning.tools.records import (
     CHECK_ID,
     MAX_EVIDENCE_LENGTH,
+    MAX_TAGS,
     MalformedRecord,
     SkippedRecord,
     digest,
@@ -78,7 +79,9 @@ _SEVERITY_NAMES: Final = {
     "none": "info",
     "moderate": "medium",
 }
-_REFERENCE: Final = r'https?://[^\s"<>]*[^\s"<>,;.]'
+_REFERENCE: Final = r'https?://[^\s"<>]*[^\s"<>,;.|]'
+_CVE: Final = re.compile(r"(?i)CVE[\W_]{0,3}([0-9]{4})[\W_]{1,3}([0-9]+)")  # Documents have other dashes.
+_HOST: Final = re.compile(r"[\w-]+[.:][\w.:-]+|\[[\w:.]+\](?::[0-9]+)?")
 _PLACEHOLDERS: Final = frozenset({"-", "--", "–", "—", "?", "n/a", "#n/a", "na", "none", "null", "unknown"})
 """What people write into an optional cell that has no value."""
 
@@ -144,33 +147,52 @@ def read_finding(values: Mapping[str, str], warn: Warn) -> RawRecord:
         **{key: _fit_evidence(values.get(key, "")) for key in ("evidence", "reproduction", "remediation")},
         **{key: values.get(key) for key in ("discriminator", "cvss_vector")},
         "verdict": values.get("verdict", "").lower() or None,
-        "references": re.findall(_REFERENCE, re.sub("[,;](?=https?://)", " ", values.get("references", ""))),
+        "references": re.findall(_REFERENCE, re.sub("[,;|](?=https?://)", " ", values.get("references", ""))),
         "cve": _read_cves(values.get("cve", ""), warn),
-        "cwe": _read_cwes(values.get("cwe", "")),
+        "cwe": _read_cwes(values.get("cwe", ""), warn),
         "cvss_score": _read_score(values.get("cvss_score", ""), warn),
-        "tags": re.findall(r"[^\s,;]+", values.get("tags", "")),
+        "tags": _read_tags(values.get("tags", ""), warn),
         **_read_location(values, warn),
     }
 
 
 def split_locations(text: str) -> list[str]:
     """Return the URLs or the hosts in a cell. A space or a comma can also be a part of one URL."""
-    parts = re.split(r"[,;]?\s+" if "?" in text else r"[,;]?\s+|[,;]", text.strip(" ,;"))
-    are_urls = all(re.match("(?i)https?://", each) for each in parts)
-    return parts if are_urls or all(re.fullmatch(r"[\w-]+[.:][\w.:-]+", each) for each in parts) else [text]
+    lines = filter(None, (line.strip(" ,;") for line in text.splitlines()))
+    return [location for line in lines for location in _split_line(line)] or [text]
+
+
+def _split_line(text: str) -> list[str]:
+    parts = re.split(r"[,;]?\s+" if "?" in text else r"[,;]?\s+|[,;]", text)
+    kinds = ["url" if re.match("(?i)https?://", each) else _HOST.fullmatch(each) and "host" for each in parts]
+    # After a space, a name such as `file.pdf` is more likely the end of a URL than a host.
+    is_list = len(set(kinds)) == 1 or not re.search(r"[^,;\s]\s|[,;]\S", text)
+    return parts if all(kinds) and is_list else [text]
 
 
 def _read_cves(text: str, warn: Warn) -> list[str]:
-    found = re.findall(r"(?i)CVE[\W_]{0,3}([0-9]{4})[\W_]{1,3}([0-9]+)", text)  # Documents have other dashes.
-    if text and not found:
-        warn(describe_omission("CVE", text, "Use the form CVE-2021-44228."))
+    found = _CVE.findall(text)
+    if text and len(found) < max(1, text.upper().count("CVE")):
+        warn(describe_omission("CVE", _CVE.sub("", text).strip(" ,;"), "Use the form CVE-2021-44228."))
     return [f"CVE-{year}-{number}" for year, number in found]
 
 
-def _read_cwes(text: str) -> list[str]:
+def _read_cwes(text: str, warn: Warn) -> list[str]:
     """Return the CWEs in a list. Beside words, a number counts only after `CWE` or at an entry's start."""
-    start = r"(?i)(?:CWE[\W_]{0,3}|^|[,;/\n] *)" if re.search("[A-Za-z]", text) else r"\b"
-    return [f"CWE-{number}" for number in re.findall(rf"{start}([1-9][0-9]*)", text)]
+    start = (
+        r"(?i)(?:CWE[\W_]{0,3}|(?:^|[,;/\n] *)(?![0-9]+-?[a-z]))" if re.search("[A-Za-z]", text) else r"\b"
+    )
+    found = re.findall(rf"{start}([1-9][0-9]*)", text)
+    if text.strip("0") and not found:  # DefectDojo writes 0 for none.
+        warn(describe_omission("CWE", text, "Use the form CWE-79."))
+    return [f"CWE-{number}" for number in found]
+
+
+def _read_tags(text: str, warn: Warn) -> list[str]:
+    tags = list(dict.fromkeys(re.findall(r"[^\s,;]+", text)))
+    if tags[MAX_TAGS:]:
+        warn(f"A finding can have {MAX_TAGS} tags, so the others were left out.")
+    return tags[:MAX_TAGS]
 
 
 def _read_severity(text: str) -> str | None:

@@ -35,6 +35,7 @@ DISCOVERY_METHODS: Final = frozenset({"guess", "zone_transfer", "dns_record", "k
 """`known` is a name that the job was given, and only resolved again."""
 MAX_DNS_VALUES: Final = 200
 """The values that are stored per name and record type."""
+MAX_TAGS: Final = 50
 MAX_EVIDENCE_LENGTH: Final = 4_000
 MAX_PNG_BYTES: Final = 4 * 1024 * 1024
 """Maximum size of a screenshot. One of 1280×800 pixels rarely needs a quarter of this."""
@@ -589,7 +590,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
     port = url.port if url else fields.integer_or_none("port", 1, 65_535)
     protocol = "tcp" if url or not fields.values.get("protocol") else fields.one_of("protocol", PROTOCOLS)
     discriminator = fields.excerpt("discriminator", 500)
-    tags = fields.texts("tags", 100, 50)
+    tags = fields.texts("tags", 100, MAX_TAGS)
     is_possible = "possible" in (fields.values.get("verdict"), *tags)  # Stored results can have it as a tag.
     return FindingRecord(
         key=digest(

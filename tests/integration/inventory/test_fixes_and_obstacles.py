@@ -195,6 +195,7 @@ OBSTACLES: dict[str, tuple[Weakness, Host]] = {
     "login-by-mistake": (ENV, SINGLE_SIGN_ON),
     "default-site": (ENV, web(files={"index.html": "<title>Welcome to nginx!</title>"})),
     "connections-reset": (ENV, web("reset_timedout_connection on; return 444;")),
+    "only-head-deleted": (GIT, web(files={".git/config": "[core]\n\tbare = false\n"})),
     "log-rotated": (LOG, EMPTY_LOG),
     "only-top-folder-hidden": (TREE, web("autoindex on;", {**INVOICES, "uploads/index.html": "Files"})),
     "subfolder-fails": (TREE, web("location /uploads/invoices/ { return 503; }", INVOICES)),

@@ -118,6 +118,14 @@ async def test_adding_a_finding_again_erases_nothing(
     }
 
 
+async def test_older_file_replaces_nothing_and_does_not_say_that_it_did(importer: Importer) -> None:
+    for row in ("A,high,a.test,2026-03-14", "A,low,a.test,2026-01-02"):
+        await importer.run(f"Title,Severity,Host,Date\n{row}".encode())
+
+    assert await importer.rows("SELECT severity FROM vulnerabilities") == {("high",)}
+    assert await importer.rows("SELECT comment FROM finding_activity") == set()
+
+
 async def test_each_row_keeps_its_date_and_unreadable_rows_are_counted(importer: Importer) -> None:
     rows = "A,low,a.test,14/03/2026,\nB,low,a.test,02/03/2026,\nC,urgent,a.test,,\nD,low,a.test,,closed"
 

@@ -55,6 +55,7 @@ class FakeTracker:
     url: str = ""
     is_token_expired: bool = False
     is_hidden: bool = False
+    hides_server_info: bool = False
     """Whether the token may not see the repository, project or team."""
 
     def respond(self, request: Received) -> Reply:
@@ -162,6 +163,8 @@ class FakeJira(FakeTracker):
                 return reply({"issues": []}, **headers)
             return reply({"errorMessages": ["Not found"]}, 404, **headers)
         if target.path == "/rest/api/3/serverInfo":
+            if self.hides_server_info:
+                return reply({"code": 401, "message": "Unauthorized; scope does not match"}, 401)
             return reply({"baseUrl": "https://acme.atlassian.test"})
         if target.path == "/rest/api/3/project/SEC":
             return reply({"id": "1", "key": "SEC"})

@@ -89,6 +89,9 @@ SELECTIONS: Final = {
     "/findings/triage": "finding_id",
     "/findings/assign": "finding_id",
     "/findings/comment": "finding_id",
+    "/exposure/intended": "service_id",
+    "/exposure/private": "service_id",
+    "/exposure/undecided": "service_id",
     "/related-domains/accept": "related_id",
     "/related-domains/reject": "related_id",
 }

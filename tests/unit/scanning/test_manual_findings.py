@@ -202,6 +202,13 @@ def test_other_unicode_spellings_give_the_same_finding() -> None:
     [
         ("CVE", "cve\u20112021\u201144228; CVE 2020-1938", "cve", {"CVE-2021-44228", "CVE-2020-1938"}),
         ("CWE", "CWE-79, 80 (OWASP A03:2021)", "cwe", {"CWE-79", "CWE-80"}),
+        ("CWE", "CWE-327: Use of 3DES, 64-bit blocks", "cwe", {"CWE-327"}),
+        (
+            "References",
+            "https://a.test/1|https://b.test/ | https://c.test/",
+            "references",
+            {"https://a.test/1", "https://b.test/", "https://c.test/"},
+        ),
         ("CWE", "79 80", "cwe", {"CWE-79", "CWE-80"}),
         ("Tags", "pci; external,eu", "tags", {"pci", "external", "eu"}),
         (
@@ -223,6 +230,10 @@ def test_list_in_a_cell(column, cell, field, expected):
     [
         ("https://a.test/in, https://b.test/in", ["a.test", "b.test"]),
         ("https://a.test/?x=1\nhttps://b.test/", ["a.test", "b.test"]),
+        ("https://a.test/x\nb.test:22", ["a.test", "b.test"]),
+        ("https://a.test/x, b.test:22", ["a.test", "b.test"]),
+        ("[2001:db8::1]:443, [2001:db8::2]:443", ["2001:db8::1", "2001:db8::2"]),
+        ("https://a.test/x,y.pdf", ["a.test"]),
         ("a.test:22;b.test", ["a.test", "b.test"]),
         ("https://a.test/my file.pdf", ["a.test"]),
         ("https://a.test/go?to=1,https://b.test/", ["a.test"]),
@@ -236,6 +247,9 @@ def test_row_gives_a_finding_for_each_of_its_locations(cell, hosts):
     ("content", "warning"),
     [
         (f"{HEADER},CVE\nA,low,a.test,Log4Shell", "The CVE 'Log4Shell' is invalid"),
+        (f"{HEADER},CVE\nA,low,a.test,CVE-2021-44228 CVE-21-1", "The CVE 'CVE-21-1' is invalid"),
+        (f"{HEADER},CWE\nA,low,a.test,XSS", "The CWE 'XSS' is invalid"),
+        (f"{HEADER},Tags\nA,low,a.test,{' '.join(map(str, range(51)))}", "can have 50 tags"),
         (f"{HEADER},Date\nA,low,a.test,2962-03-01", "It lies in the future"),
         ('<nmaprun><host timedout="true"/></nmaprun>', "nmap gave up on a host"),
         ('<nmaprun><runstats><finished exit="error" errormsg="No route"/></runstats></nmaprun>', "No route"),

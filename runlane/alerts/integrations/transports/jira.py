@@ -19,7 +19,13 @@ from runlane.alerts.integrations.model import Ticket, UnfixedReason
 from runlane.alerts.integrations.transports.config import BaseUrl, Credential, TransportConfig
 from runlane.alerts.integrations.transports.formatting import COMMAND_LABEL, LINK_TEXT
 from runlane.alerts.integrations.transports.http_requests import OutboundResponse
-from runlane.alerts.integrations.transports.tickets import PAGE_SIZE, TicketContent, TrackerClient, clean_url
+from runlane.alerts.integrations.transports.tickets import (
+    PAGE_SIZE,
+    TicketContent,
+    TrackerClient,
+    TrackerError,
+    clean_url,
+)
 from runlane.alerts.integrations.transports.transport import EndpointUnreachable, SendResult
 from runlane.clients.egress_policy import DeliveryRejected
 
@@ -32,12 +38,15 @@ _FIELDS: Final = ("status", "resolution", "description", "updated", "statuscateg
 _IN_ENGLISH: Final = {"Accept-Language": "en", "X-Force-Accept-Language": "true"}
 """Otherwise Jira translates the names of statuses and resolutions for the token's owner."""
 _UNAUTHORIZED: Final = 401
+_FORBIDDEN: Final = 403
 _REFUSED_LOGINS: Final = ("AUTHENTICATED_FAILED", "AUTHENTICATION_DENIED")
 _UNFIXED_NAMES: Final = {
     UnfixedReason.NOT_PLANNED: re.compile(
         r"won.?t (do|fix)|will not (do|fix)|not planned|declined|rejected|cancell?ed|abandoned|incomplete"
-        r"|cannot reproduce|not a bug|known error|invalid|obsolete|deferred|out of scope|not applicable"
-        r"|false positive|risk accepted|accepted risk|(works )?as (designed|intended|expected)|by design"
+        r"|(can.?t|can ?not|could not|unable to) reproduce|(not |un|ir)reproducible"
+        r"|not a (bug|problem|vulnerability)|known error|invalid|obsolete|deferred|out of scope"
+        r"|not applicable|false positive|risk accepted|accepted risk"
+        r"|(works )?as (designed|intended|expected)|by design"
     ),
     UnfixedReason.DUPLICATE: re.compile(r"dupli[ck]at[eo]?d?|duplicado|doublon"),
     UnfixedReason.INACTIVE: re.compile(r"stale|inactive|timed out"),
@@ -66,6 +75,10 @@ class _Fields(BaseModel):
     updated: AwareDatetime
     statuscategorychangedate: AwareDatetime
     description: JsonValue = None
+
+
+class _Project(BaseModel):
+    key: str
 
 
 class _Issue(BaseModel):
@@ -120,7 +133,7 @@ class JiraTracker:
 
     async def list_changed(self, since: datetime) -> AsyncGenerator[list[Ticket]]:
         # A search in a project that the caller cannot see finds nothing, whereas this fails.
-        await self._client.request("GET", f"{self._api}/project/{self._config.project}")
+        await self._client.fetch("GET", f"{self._api}/project/{self._config.project}", None, _Project)
         # A number is milliseconds since the epoch. A date would be in the user's time zone.
         condition, token = f"updated >= {int(since.timestamp() * 1_000)}", None
         while True:
@@ -193,9 +206,14 @@ class JiraTracker:
         if not is_gateway(self._config.url):
             return None
         if self._site_url is None:
-            info = await self._client.fetch("GET", f"{self._api}/serverInfo", None, _ServerInfo)
-            self._site_url = info.base_url.rstrip("/")
-        return clean_url(f"{self._site_url}/browse/{key}")
+            self._site_url = ""
+            try:
+                info = await self._client.fetch("GET", f"{self._api}/serverInfo", None, _ServerInfo)
+                self._site_url = info.base_url.rstrip("/")
+            except TrackerError as error:  # A token's scopes may leave it out. The ticket works without.
+                if error.result.status not in (_UNAUTHORIZED, _FORBIDDEN):
+                    raise
+        return clean_url(f"{self._site_url}/browse/{key}") if self._site_url else None
 
 
 def is_gateway(url: str) -> bool:
@@ -213,7 +231,10 @@ def _to_result(response: OutboundResponse, at: datetime) -> SendResult:
 
 
 def _read_reason(name: str) -> UnfixedReason | None:
-    return next((reason for reason, names in _UNFIXED_NAMES.items() if names.fullmatch(name.lower())), None)
+    """Read a name such as `False-Positive`, or the last part of one such as `Closed - Won't Do`."""
+    last = re.split(r" [-–] |[:/(]", name.lower().rstrip(" )"))[-1]
+    words = " ".join(re.split(r"[\s_-]+", last.strip()))
+    return next((reason for reason, names in _UNFIXED_NAMES.items() if names.fullmatch(words)), None)
 
 
 def _build_document(finding: TicketContent) -> dict[str, object]:

@@ -110,7 +110,7 @@ def find_raw_writes(folder: Path) -> list[str]:
 
     `_ONLY_GET` cannot see these, because nuclei ignores a raw request that Go's HTTP parser rejects.
     """
-    files = (file for each in _HARMLESS_FOLDERS for file in (folder / each).rglob("*.yaml"))
+    files = (file for each in _HARMLESS_FOLDERS for file in (folder / each).rglob("*.y*ml"))
     return sorted(str(file) for file in files if not _has_only_raw_gets(file))
 
 
@@ -119,7 +119,8 @@ def _has_only_raw_gets(file: Path) -> bool:
         if not re.search(r"\braw[\"']?\s*:", text := file.read_text(errors="replace")):
             return True
         document = load_document(text, "a nuclei template", MAX_TEMPLATE_BYTES, allows_nul=True)
-        sections = cast("list[dict[str, list[str]]]", document.get("http") or document.get("requests") or [])
+        lists = cast("dict[str, list[dict[str, list[str]]] | None]", document)
+        sections = [*(lists.get("http") or ()), *(lists.get("requests") or ())]
         return all(_RAW_GET.fullmatch(raw) for section in sections for raw in section.get("raw", ()))
     except OSError, ValueError, TypeError, AttributeError:
         return False

@@ -471,6 +471,17 @@ async def use_gateway(team):
     )
 
 
+@pytest.mark.parametrize("team", [IntegrationKind.JIRA], indirect=True)
+async def test_token_that_may_not_read_the_sites_address_still_creates_tickets(team):
+    await use_gateway(team)
+    team.tracker.hides_server_info = True
+
+    await team.request()
+
+    ticket = await team.ticket()
+    assert (ticket["state"], ticket["url"][-6:]) == ("open", "/SEC-1")
+
+
 @pytest.mark.parametrize("team", [IntegrationKind.JIRA, IntegrationKind.LINEAR], indirect=True)
 async def test_ticket_is_followed_to_its_new_url(team):
     await team.request()

@@ -293,7 +293,8 @@ async def test_aws_addresses_include_hidden_managed_interfaces(
     def respond(request: Received) -> Reply:
         form = parse_qs(request.body.decode())
         if form["Action"] == ["DescribeAddresses"]:
-            return Reply(200, b"<Response><addressesSet/></Response>")
+            carrier = b"<addressesSet><item><carrierIp>192.0.2.3</carrierIp></item></addressesSet>"
+            return Reply(200, b"<Response>%b</Response>" % carrier)
         wants_managed = form.get("IncludeManagedResources") == ["true"]
         if wants_managed and not knows_managed_resources:
             return Reply(
@@ -311,5 +312,5 @@ async def test_aws_addresses_include_hidden_managed_interfaces(
         await sources.save("aws_addresses", "aws", url=url, secret="key", regions=["us-east-1"])
 
     assert (
-        await sources.api.pool.fetchval("SELECT count(*) FROM source_records") == 1 + knows_managed_resources
+        await sources.api.pool.fetchval("SELECT count(*) FROM source_records") == 2 + knows_managed_resources
     )

@@ -422,7 +422,19 @@ def test_linear_issue_is_inactive_only_until_a_person_completes_it(completed_on,
 
 @pytest.mark.parametrize(
     ("name", "is_fix"),
-    [("Risk Accepted", False), ("Works as Designed", False), ("Duplikat", False), ("Patched", True)],
+    [
+        ("Risk Accepted", False),
+        ("Works as Designed", False),
+        ("Duplikat", False),
+        ("Patched", True),
+        ("Not Reproducible", False),
+        ("Can’t Reproduce", False),
+        ("False-Positive", False),
+        ("Closed - Won't Do", False),
+        ("Closed (Duplicate)", False),
+        ("Stale session - Fixed", True),
+        ("Fixed (not a duplicate)", True),
+    ],
 )
 def test_jira_resolution_is_a_fix_unless_it_is_known_not_to_be(name, is_fix):
     assert (jira._read_reason(name) is None) is is_fix

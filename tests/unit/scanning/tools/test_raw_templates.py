@@ -20,10 +20,15 @@ GET = "GET /a HTTP/1.1\nHost: {{Hostname}}\n"
         ([1], True),
     ],
 )
-def test_only_plain_gets_run_by_default(tmp_path: Path, requests: list[object], is_excluded: bool) -> None:
+@pytest.mark.parametrize("key", ["http", "requests"])
+def test_only_plain_gets_run_by_default(
+    tmp_path: Path, requests: list[object], is_excluded: bool, key: str
+) -> None:
     folder = tmp_path / "http/technologies/vendor"
     folder.mkdir(parents=True)
-    (folder / "raw.yaml").write_text(yaml.safe_dump({"id": "raw", "http": [{"raw": requests}]}))
+    (folder / "raw.yaml").write_text(
+        yaml.safe_dump({"id": "raw", "http": [{"raw": [GET]}], key: [{"raw": requests}]})
+    )
     (folder / "plain.yaml").write_text(yaml.safe_dump({"id": "plain", "http": [{"method": "GET"}]}))
 
     assert find_raw_writes(tmp_path) == [str(folder / "raw.yaml")] * is_excluded
