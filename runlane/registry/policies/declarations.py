@@ -24,7 +24,7 @@ from runlane.core.errors import Invalid
 from runlane.core.hosts import format_endpoint
 from runlane.core.read_models import described, get_values, read_model
 from runlane.db import locks, query
-from runlane.db.connection import Connection, Record
+from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
 from runlane.db.pagination import Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import asset_services, assets, declarations, port_decisions
@@ -209,7 +209,7 @@ async def decide(
         await record_audit(conn, audit, entry)
     await intents.end_allowed(conn, workspace_id, hosts)
     rules = await intents.load_rules(conn, ((workspace_id, each) for each in hosts))
-    return [_to_port(row).compare(rules[row["host_id"]]) for row in rows]
+    return [query.to_row(row, OpenPort).compare(rules[row["host_id"]]) for row in rows]
 
 
 def _interpret(choice: Choice, access: str | None, rules: Sequence[Rule]) -> Decision | None:
@@ -222,10 +222,6 @@ def _interpret(choice: Choice, access: str | None, rules: Sequence[Rule]) -> Dec
     has_private_paths = intent.public_paths and not intent.needs_login("/")
     is_site = access in (Access.OPEN, Access.UNKNOWN)
     return Decision.PUBLIC if is_site and not has_private_paths else Decision.OPEN
-
-
-def _to_port(row: Record) -> OpenPort:
-    return query.to_row(row, OpenPort)
 
 
 def _select_ports(workspace_id: UUID, filters: InventoryFilter) -> Statement:
@@ -253,7 +249,10 @@ async def _find_violations(
     statement = _select_ports(workspace_id, InventoryFilter(scope)).order_by("host", "port")
     statement = statement.where(assets.c.network_id == network_id) if network_id else statement
     wrong = (Standing.PORT_NOT_ALLOWED, Standing.LOGIN_MISSING)
-    ports = (_to_port(row).compare(HostRules([rule])) for row in await query.fetch_records(conn, statement))
+    ports = (
+        query.to_row(row, OpenPort).compare(HostRules([rule]))
+        for row in await query.fetch_records(conn, statement)
+    )
     suspects = [each for each in ports if each.standing in wrong]
     decisions = await intents.load_decisions(conn, workspace_id, {each.host_id for each in suspects})
     compared = (each.compare(HostRules([rule], decisions.get(each.host_id))) for each in suspects)

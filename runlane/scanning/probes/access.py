@@ -30,11 +30,13 @@ ASKS_FOR_LOGIN: Final = re.compile(
 
 _LOGIN: Final = r"log[ _-]?[io]n|sign[ _-]?in|anmeld(?:en|ung)|connexion|iniciar sesi.n"
 _LOGIN_TITLE: Final = re.compile(rf"(?i)(?<![a-z])(?:{_LOGIN})(?![a-z])")
-_LOGIN_PATH: Final = re.compile(
-    rf"(?i)/(?:[\w-]*(?<![a-z]))?(?:{_LOGIN}|sign[_-]?up|register|sso|saml2?|o?auth2?|oidc|authorize"
-    r"|(?:forgot(?:ten)?|lost|reset|recover)(?:[_-]?password)?|password(?:[_-]?reset)?)(?:[/.;]|$)"
+_LOGIN_NAME: Final = (
+    rf"(?i)/(?:(?:[\w-]*[_-])?(?:{_LOGIN})|sign[_-]?up|register|sso|saml2?|o?auth2?|oidc|authorize"
+    r"|(?:forgot(?:ten)?|lost|reset|recover)(?:[_-]?password)?|password(?:[_-]?reset)?)"
 )
-"""A login page, and those that it needs beside it."""
+"""The name of a login page, or of one that it needs beside it."""
+_LOGIN_PATH: Final = re.compile(rf"{_LOGIN_NAME}(?:[/.;]|$)")
+_LOGIN_PAGE: Final = re.compile(rf"{_LOGIN_NAME}(?:/new)?(?:[.;][^/]*|/)?$")
 _LOGIN_QUERY: Final = re.compile(r"(?i)(?:^|&)(?:client_id|SAMLRequest|SAMLart)=")
 _LOGIN_HOST: Final = re.compile(r"(?:login|signin|sso|auth|accounts?|id|idp)\.")
 _HIDDEN: Final = ("script", "style", "noscript", "template", "title", "select")
@@ -72,7 +74,7 @@ def judge_access(response: WebResponse) -> Access | None:
 def has_content_despite_redirect(response: WebResponse) -> bool:
     """Return whether a page was sent with its redirect, as when a script forgets to exit after that."""
     is_page = response.redirect is not None and response.is_html
-    return is_page and (_has_data(response) or _count_text(response, _MAX_LOGIN_TEXT) > _MAX_LOGIN_TEXT)
+    return is_page and _has_content(response, _MAX_LOGIN_TEXT)
 
 
 def _leads_to_login(url: Url, target: Url) -> bool:
@@ -81,29 +83,32 @@ def _leads_to_login(url: Url, target: Url) -> bool:
 
 
 def _find_login_form(response: WebResponse) -> Access | None:
-    """A page without a password field may still be a login page, with a button for single sign-on."""
-    inputs = (tag.attributes for tag in response.page.tags if tag.name == "input")
-    has_password = any(each.get("type", "").lower() == "password" for each in inputs)
-    is_named = _LOGIN_TITLE.search(response.page.title or "") or _LOGIN_PATH.search(response.url.path)
-    if has_password and is_named:
-        return Access.LOGIN
-    if not (has_password or (is_named and response.status < 300)):
+    """A page without a password field may be one too, with single sign-on or a link by email."""
+    inputs = [tag.attributes for tag in response.page.tags if tag.name == "input"]
+    kinds = {each.get(name, "").lower() for each in inputs for name in ("type", "autocomplete")}
+    is_named = _LOGIN_TITLE.search(response.page.title or "") or _LOGIN_PAGE.search(response.url.path)
+    if "password" in kinds:
+        is_alone = is_named or not _has_content(response, _MAX_LOGIN_TEXT)
+        return Access.LOGIN if is_alone else Access.UNKNOWN
+    if response.status >= 300:
         return None
-    if _count_text(response, _MAX_LOGIN_TEXT) > _MAX_LOGIN_TEXT or (has_password and _has_data(response)):
-        return Access.UNKNOWN if has_password else None
-    return Access.LOGIN
+    if is_named:
+        return None if _has_content(response, _MAX_LOGIN_TEXT) else Access.LOGIN
+    asks_who = not kinds.isdisjoint({"email", "username"})
+    return Access.UNKNOWN if asks_who and not _has_content(response, _MAX_SHELL_TEXT) else None
 
 
-def _has_data(response: WebResponse) -> bool:
-    return any(tag.name in ("th", "article") for tag in response.page.tags)
+def _has_content(response: WebResponse, max_text: int) -> bool:
+    has_data = any(tag.name in ("th", "article") for tag in response.page.tags)
+    return has_data or _count_text(response, max_text) > max_text
 
 
 def _is_shell(response: WebResponse) -> bool:
     tags = response.page.tags
     links = {tag.attributes.get("href") for tag in tags if tag.name == "a"}
-    if _has_data(response) or len(links) >= _MIN_CONTENT_LINKS or all(tag.name != "script" for tag in tags):
+    if len(links) >= _MIN_CONTENT_LINKS or all(tag.name != "script" for tag in tags):
         return False
-    return _count_text(response, _MAX_SHELL_TEXT) <= _MAX_SHELL_TEXT
+    return not _has_content(response, _MAX_SHELL_TEXT)
 
 
 def _count_text(response: WebResponse, enough: int) -> int:

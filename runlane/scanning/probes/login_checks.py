@@ -12,6 +12,7 @@ from typing import Final
 
 from runlane.scanning.probes.access import has_content_despite_redirect, judge_access
 from runlane.scanning.probes.proofs import prove_http
+from runlane.scanning.probes.record_lists import JSON_LIST
 from runlane.scanning.probes.responses import WebResponse
 from runlane.scanning.probes.web_site import Site
 from runlane.scanning.probes.web_witness import Page, choose_missing, request_page
@@ -26,9 +27,12 @@ MAX_EXAMPLES: Final = 20
 _MAX_PER_SECTION: Final = 3
 _FOR_EVERYONE: Final = ("/robots.txt", "/sitemap", "/favicon.", "/.well-known/")
 _PAGE_PARTS: Final = ("image/", "font/", "text/css", "application/manifest")
-_RECORDS: Final = re.compile(rb'\s*+(?:\{[^\[]{0,200}"(?:data|items|results|rows)":\s*+)?\[\s*+\{')
+_SETTINGS: Final = re.compile(
+    rb'(?i)[^\[]*"\w*(?:lang|locale|icon|provider|route|plugin|theme|menu|link)\w*":\s*\['
+)
+"""The start of a document whose first list is one that a login page may need."""
 _CANNOT_TELL: Final = (
-    "It must ask for a login, but a script draws the page or its login is optional. Check it by hand."
+    "It must ask for a login, but a script draws the page or its form is unclear. Check it by hand."
 )
 
 
@@ -167,7 +171,8 @@ class LoginChecks:
 def _is_content(response: WebResponse, *, is_loaded: bool) -> bool:
     """Return whether a response is more than what a login page may need too, such as its translations."""
     if is_loaded:
-        return response.url.path.endswith(".csv") or _RECORDS.match(response.body) is not None
+        has_records = JSON_LIST.match(response.body) and not _SETTINGS.match(response.body[:1_024])
+        return response.url.path.endswith(".csv") or bool(has_records)
     if response.next_url:
         return has_content_despite_redirect(response)
     is_shared = response.url.path.startswith(_FOR_EVERYONE) or response.content_type.startswith(_PAGE_PARTS)

@@ -1,48 +1,23 @@
-"""Detection of records about people, in JSON, HTML, CSV and XML. Evidence quotes no value."""
+"""The judgement of whether a list of records is about people, and not meant to be public.
+
+Evidence quotes no value.
+"""
 
 import re
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
 from typing import Final
 
-from runlane.core.csv_tables import MalformedTable, normalize_heading, read_rows
 from runlane.core.hosts import is_under
-from runlane.scanning.probes.html_tables import Table, read_tables
+from runlane.scanning.probes.record_lists import JSON_LIST, RecordList, read_json, read_others
 from runlane.scanning.probes.responses import WebResponse
-from runlane.scanning.tools.checks.model import find, find_all
 
-_RECORDS_START: Final = re.compile(rb'\s*+(?:\{(?!\s*"(?:openapi|swagger)")[^\[]{0,200}+)?\[\s*+\{')
 _PERSONAL_FIELD: Final = re.compile(
     r'(?i)"(password(?:_?hash|_?digest)?)":\s*+"[^"]|"([\w-]{1,40}+)":\s*+"([\w.+-]{1,64}+@[\w.-]{1,250}+)"'
 )
-
-_PRIVATE_FIELD: Final = (
-    r'(?i)"(?:(?P<credential>(?:hashed_?)?pass(?:word|wd)(?:_?hash|_?digest)?|ssn|social_?security\w{0,10})'
-    r'":\s*"[^"\s*]{4,}"|(?P<detail>birth_?(?:date|day)|date_?of_?birth|dob|\w{0,10}salary|iban)'
-    r'":\s*"?[^"\s,}]{0,3}[1-9])'
-)
-_PASSWORD_LABEL: Final = r'(?i)"(?:password|\W?(?:redacted|filtered|hidden)\W?)"$'  # noqa: S105
-_NAME_FIELD: Final = r'(?i)"(?:(?:first|last|full|sur|user)?_?name|login|user|employee)":\s*"[^"]'
-_OWN_ADDRESS: Final = r'(?i)"(?:work|user|private)?_?e?[_-]?mail(?:_?address)?":\s*"([\w.+-]+@[\w.-]+)"'
-_RECORDS_SAMPLE: Final = 200
-"""The number of fields from which a list is judged."""
-
-_SAMPLE_ROWS: Final = 50
-_SAMPLE_CHARS: Final = 50_000
-_TABLE_HINT: Final = (
-    r"(?i)\w@\w[\w.-]*\s*[<,;\t|\"\r\n]|passw|\bssn\b|social.?security|birth|\bdob\b|salary|\biban\b"
-)
-"""What every table of interest has. Looking for it is much cheaper than reading the tables."""
-_CSV_START: Final = re.compile(rb"(?:\xef\xbb\xbf)?[^\x00-\x08<{\[,;\t|]{0,200}+[,;\t|]")
-_XML_START: Final = re.compile(
-    rb"(?:\xef\xbb\xbf)?\s*+(?:<\?xml[^>]*+>\s*+)?+<(?!rss|feed|rdf|svg|project)\w"
-)
-"""The start of data. A feed or a package's description names its authors on purpose."""
-_XML_FIELD: Final = re.compile(r'<([\w:-]{1,60}+)>([^<]{0,400}+)</|\s([\w:-]{1,60}+)="([^"]{0,400}+)"')
 _ADDRESS: Final = re.compile(r"([\w.+-]{1,64}+)@((?:[\w-]{1,63}+\.){1,8}[a-z]{2,63})")
 _SHARED_MAILBOX: Final = re.compile(r"info|[ck]onta[ck]t|sales|office|hello|support|service|mail|press|post")
+_SAMPLE_DOMAINS: Final = frozenset({"example.com", "example.net", "example.org"})
 _NAME_COLUMN: Final = re.compile(
     r"(?:first|last|full|sur|user|customer|employee)?name|login|user|customer|employee"
 )
@@ -50,7 +25,9 @@ _CREDENTIAL_COLUMN: Final = re.compile(
     r"(?:hashed)?pass(?:word|wd)(?:hash|digest)?|ssn|socialsecurity\w{0,10}"
     r"|(?:ni|passport|nationalid|nationalinsurance)(?:number|no)|nino"
 )
+_NO_CREDENTIAL: Final = re.compile(r"(?i).{0,3}|[*•]+|password|\W?(?:redacted|filtered|hidden)\W?")
 _DETAIL_COLUMN: Final = re.compile(r"birth(?:date|day)|dateofbirth|dob|\w{0,10}(salary)|iban")
+_PLACE_COLUMN: Final = re.compile(r"lat|latitude|(?:opening)?hours")
 _CONTACT_COLUMN: Final = re.compile(
     r"role|position|(?:job)?title|department|office|subject|topic|from|author|maintainer|website"
 )
@@ -59,9 +36,8 @@ _CONTACT_PAGE: Final = re.compile(
     r"(?i)(?<![a-z])(?:staff|team|faculty|board|committee|council(?:l?ors)?|trustees|officers|governors"
     r"|speakers|authors|dealers|contact us)(?![a-z])"
 )
-_SAMPLE_DOMAINS: Final = frozenset({"example.com", "example.net", "example.org"})
-_ARTICLE: Final = r"(?i)<meta[^>]*(?:og:|generator)|rel=.?canonical|<(?:article|pre)\b"
-"""The signs of a page that is written for the public, such as a tutorial with sample data."""
+_MIN_INCIDENTAL_RECORDS: Final = 3
+"""Fewer may be the accounts in a configuration, which has checks of its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +54,7 @@ def find_personal_records(response: WebResponse) -> str | None:
     if private := list_private_fields(response):
         return f"The response lists records with the field {private[0]}."
     outsiders: dict[str, str] = {}
-    for match in _PERSONAL_FIELD.finditer(response.text) if _RECORDS_START.match(response.body) else ():
+    for match in _PERSONAL_FIELD.finditer(response.text) if JSON_LIST.match(response.body) else ():
         password, field, address = match.groups("")
         mailbox, _, domain = address.lower().partition("@")
         is_outsider = not (is_under(response.url.host, domain) or _SHARED_MAILBOX.fullmatch(mailbox))
@@ -89,110 +65,78 @@ def find_personal_records(response: WebResponse) -> str | None:
 
 
 def list_private_fields(response: WebResponse) -> list[str]:
-    """Return the fields that make a JSON list a certain leak, such as the salaries of people.
-
-    One such detail is not enough without the people's own email addresses. Job offers have salaries too, and
-    a club publishes its players' birth dates.
-    """
-    body = response.body
-    if not _RECORDS_START.match(body):
-        return []
-    matches = list(islice(find_all(_PRIVATE_FIELD, body, _PASSWORD_LABEL), _RECORDS_SAMPLE))
-    fields = sorted({(match[1] or match[2]).decode() for match in matches})
-    addresses = [match[1] for match in islice(find_all(_OWN_ADDRESS, body), _RECORDS_SAMPLE)]
-    has_own_addresses = 2 * len(set(addresses)) > len(addresses)
-    has_names = find(_NAME_FIELD, body) is not None
-    kinds = {"salary" if "salary" in name.lower() else name for name in fields}
-    if len(kinds) > 1 or any(match[1] for match in matches):
-        return fields if has_names or has_own_addresses else []
-    return fields if has_own_addresses and (has_names or b'"title"' not in body) else []
+    """Return the fields that make a JSON list a certain leak, such as the salaries of people."""
+    return next(filter(None, map(_list_private_columns, read_json(response))), [])
 
 
 def find_personal_table(response: WebResponse) -> str | None:
-    """Return evidence if a page, or a CSV or XML file, has a table of people that does not look published."""
-    return next((each.evidence for each in _judge_tables(response)), None)
+    """Return evidence if a page or a file that is not JSON lists people, and does not look published."""
+    return next((each.evidence for each in _judge_lists(response)), None)
 
 
 def is_certain_leak(response: WebResponse) -> bool:
     """Return whether a response's records cannot be public on purpose, unlike a list of addresses."""
-    return bool(list_private_fields(response)) or any(each.is_certain for each in _judge_tables(response))
+    return bool(list_private_fields(response)) or any(each.is_certain for each in _judge_lists(response))
 
 
-def _judge_tables(response: WebResponse) -> Iterator[_Listing]:
-    if response.status != 200:
-        return
-    if response.is_html and any(tag.name == "table" for tag in response.page.tags):
-        tables = read_tables(response.text, _SAMPLE_ROWS) if find(_TABLE_HINT, response.body) else []
-        is_article = bool(tables) and find(_ARTICLE, response.body) is not None
-        readable = (each for each in tables if each.has_controls or not is_article)
-        yield from filter(None, (_judge(each, response) for each in readable))
-    elif (table := _read_csv(response) or _read_xml(response)) and (listing := _judge(table, response)):
-        yield listing
+def _judge_lists(response: WebResponse) -> Iterator[_Listing]:
+    lists = read_others(response) if response.status == 200 else ()
+    return filter(None, (_judge(each, response) for each in lists))
 
 
-def _read_csv(response: WebResponse) -> Table | None:
-    is_code = response.is_script or response.content_type == "text/css"
-    if is_code or not (_CSV_START.match(response.body) and find(_TABLE_HINT, response.body[:_SAMPLE_CHARS])):
+def _judge(records: RecordList, response: WebResponse) -> _Listing | None:
+    domains = _list_mail_domains(records)
+    if domains and not records.has_controls and _SAMPLE_DOMAINS.issuperset(domains):
         return None
-    rows = []
-    with suppress(MalformedTable):
-        for row in islice(read_rows(response.text[:_SAMPLE_CHARS], is_strict=False), _SAMPLE_ROWS):
-            rows.append(row.cells)  # The rows before an error count.
-    return Table(rows)
-
-
-def _read_xml(response: WebResponse) -> Table | None:
-    """Read repeated elements as rows, and the elements or attributes in them as columns."""
-    start = response.body[:_SAMPLE_CHARS]
-    if response.is_html or not _XML_START.match(start) or not find(_TABLE_HINT, start):
-        return None
-    records: list[dict[str, str]] = [{}]
-    for element, text, attribute, value in _XML_FIELD.findall(response.text[:_SAMPLE_CHARS]):
-        if (name := element or attribute) in records[-1]:
-            records.append({})
-        records[-1][name] = (text or value).strip()
-    headings = list(records[len(records) // 2])  # The first one also has the fields of the root.
-    return Table([headings, *([each.get(name, "") for name in headings] for each in records[:_SAMPLE_ROWS])])
-
-
-def _judge(table: Table, response: WebResponse) -> _Listing | None:
-    headings, *rows = [row for row in table.rows if row[1:]] or [[]]
-    if len(rows) < 2:
-        return None
-    columns = {
-        (index, normalize_heading(heading[:100])): [cell for row in rows for cell in row[index : index + 1]]
-        for index, heading in enumerate(headings)
-    }
-    addresses = max(map(_find_own_addresses, columns.values()), key=len)
-    has_addresses = 2 * len(addresses) > len(rows)
-    if has_addresses and not table.has_controls and {domain for _, domain in addresses} <= _SAMPLE_DOMAINS:
-        return None
-    filled = [
-        name
-        for (_, name), cells in columns.items()
-        if 2 * sum(len(cell.strip("*•")) >= 4 for cell in cells) > len(rows)
-    ]
-    has_names = any(_NAME_COLUMN.fullmatch(name) for _, name in columns)
-    credentials = list(filter(_CREDENTIAL_COLUMN.fullmatch, filled))
-    details = {match[1] or match[0]: match[0] for match in map(_DETAIL_COLUMN.fullmatch, filled) if match}
-    private = sorted((*credentials, *details.values()))
-    if private and (has_addresses or (has_names and (credentials or len(details) > 1))):
+    if private := _list_private_columns(records):
         return _Listing(f"The response has a table of people with the column {private[0]}.", True)
-    if not has_addresses:
+    if records.is_incidental or len(domains) < 2 or any(map(_PLACE_COLUMN.fullmatch, records.columns)):
         return None
-    if table.has_controls:
+    if records.has_controls:
         return _Listing("The page lists people with their email addresses, and offers to change them.", True)
-    others = [domain for _, domain in addresses if not is_under(response.url.host, domain)]
-    is_directory = table.has_mail_links or any(_CONTACT_COLUMN.fullmatch(name) for _, name in columns)
-    is_directory |= _CONTACT_PAGE.search(f"{response.page.title} {response.url.path}") is not None
-    is_page = response.is_html and not _CSV_START.match(response.body)
+    others = [domain for domain in domains if not is_under(response.url.host, domain)]
+    is_directory = (
+        records.has_mail_links
+        or any(map(_CONTACT_COLUMN.fullmatch, records.columns))
+        or _CONTACT_PAGE.search(f"{response.page.title} {response.url.path}")
+    )
     # The staff of one organization share a domain, which need not be the site's.
-    if len(others) < 2 or (is_page and (is_directory or len(set(others)) < 2)):
+    if len(others) < 2 or (records.is_html and (is_directory or len(set(others)) < 2)):
         return None
     return _Listing("The response has a table of people with their email addresses.", False)
 
 
-def _find_own_addresses(cells: list[str]) -> set[tuple[str, str]]:
-    """Return the mailbox and the domain of each cell that is one person's email address."""
-    matches = filter(None, (_ADDRESS.fullmatch(cell.lower()) for cell in cells))
-    return {(each[1], each[2]) for each in matches if not _SHARED_MAILBOX.fullmatch(each[1])}
+def _list_private_columns(records: RecordList) -> list[str]:
+    """One detail is not enough without the people's own email addresses.
+
+    Job offers have salaries too, and a club publishes its players' birth dates.
+    """
+    credentials, details = [], {}
+    least = _MIN_INCIDENTAL_RECORDS if records.is_incidental else 1
+    for name, cells in records.columns.items():
+        # A form's translations have a field "password" too, but no digit in it.
+        values = [cell for cell in cells if re.search("[1-9]", cell)]
+        if _CREDENTIAL_COLUMN.fullmatch(name):
+            secrets = [
+                each
+                for each in (values if records.is_incidental else cells)
+                if not (_NO_CREDENTIAL.fullmatch(each) or (name.startswith("passw") and " " in each))
+            ]
+            credentials += [name] * (len(secrets) >= least)
+        elif (match := _DETAIL_COLUMN.fullmatch(name)) and len(values) >= least:
+            details[match[1] or name] = name
+    has_names = any(map(_NAME_COLUMN.fullmatch, records.columns))
+    has_addresses = bool(_list_mail_domains(records)) and (has_names or "title" not in records.columns)
+    is_private = has_addresses or (has_names and (credentials or len(details) > 1))
+    return sorted((*credentials, *details.values())) if is_private else []
+
+
+def _list_mail_domains(records: RecordList) -> list[str]:
+    """Return the domain of each address in the longest column that has one for most of its people."""
+    found: list[str] = []
+    for cells in records.columns.values():
+        matches = filter(None, (_ADDRESS.fullmatch(cell.lower()) for cell in cells if "@" in cell))
+        own = {each[0]: each[2] for each in matches if not _SHARED_MAILBOX.fullmatch(each[1])}
+        if 2 * len(own) > len(cells) and len(own) > len(found):
+            found = list(own.values())
+    return found

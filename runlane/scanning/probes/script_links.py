@@ -42,10 +42,15 @@ _NAVIGATION: Final = (
     rf"\s*{_QUOTE}(/\w[\w/.%-]*)(?:{_QUOTE}\s*(?:[;,)}}\n]|$)|\?)"
 )
 """A page to which a script sends the visitor."""
-_FRAGMENT: Final = (
-    rf"(?i)(?:\s(?:data-)?hx-get|<turbo-frame\b[^<>]*\ssrc)\s*=\s*{_QUOTE}?((?:\.\.?)?/?\w[\w/.%-]*)[\s\"'?>]"
+_IN_MARKUP: Final = (
+    r"(?i)(?:\s(?:data-)?hx-get|<turbo-frame\b[^<>]*\ssrc|<!--[^<>]*<a\b[^<>]*\shref)"
+    rf"\s*=\s*{_QUOTE}?((?:\.\.?)?/?\w[\w/.%-]*)[\s\"'?>]"
 )
-"""A part of a page that htmx or Turbo loads."""
+"""A part of a page that htmx or Turbo loads, or a link in a comment."""
+_JUMP_MENU: Final = r"(?i)<select\b[^<>]*\blocation\b[^<>]*>((?:\s*<option\b[^<>]*>[^<]*(?:</option>)?)+)"
+_OPTION: Final = re.compile(r"""value=["']?(/[\w/.%-]+)""")
+_ALTERNATE: Final = re.compile(r'<([^<>]{1,500})>[^,<]{0,200}rel="?(?:alternate|enclosure)')
+"""Another form of a response, in its header `Link`."""
 _API_ROOT: Final = re.compile(r".*/(?:api|rest|v[0-9])\b/?")
 _COMPUTED_CALL: Final = (
     rf"\bfetch\((?:[\w$]+\s*[,)+]|{_QUOTE}[\w/?=-]*(?:\$|{_QUOTE}\s*\+))|\.open\([\w$]+\.method"
@@ -84,12 +89,10 @@ class ScriptReader:
         `document` is the page that loads the response.
         """
         url, is_json = response.url, response.content_type.endswith("json")
+        for name in self._list_hidden_links(response):
+            if found := response.links.resolve(document if response.is_html else url, name):
+                yield found, False
         if response.is_html:
-            parts = (
-                response.links.resolve(document, each[0])
-                for each in self._find(_FRAGMENT, response.body, url)
-            )
-            yield from ((part, False) for part in parts if part)
             source = "\n".join(response.page.scripts).encode(errors="replace")
         else:
             source = (
@@ -113,6 +116,14 @@ class ScriptReader:
         if methods.is_exhausted:
             note = "The file is too complex to read all of its URLs. Pass the others in start_urls."
             self._omissions.add(note, url)
+
+    def _list_hidden_links(self, response: WebResponse) -> Iterator[str]:
+        """Yield what a response refers to other than by a script or an element's ordinary link."""
+        yield from _ALTERNATE.findall(response.headers.get("link", ""))
+        if response.is_html:
+            yield from (each[0] for each in self._find(_IN_MARKUP, response.body, response.url))
+            for options, *_ in self._find(_JUMP_MENU, response.body, response.url):
+                yield from _OPTION.findall(options)[:MAX_REFERENCES]
 
     def _find_readable(self, pattern: str, methods: MethodReader, url: Url) -> Iterator[str]:
         """Yield the first group of each match, if it is a whole name and may be meant for a GET request."""

@@ -72,7 +72,7 @@ UNIT_TESTED = {
     "tls-invalid-chain tls-name-mismatch tls-self-signed tls-untrusted cleartext-password-form "
     "cors-api-any-origin cors-api-null-origin exposed-dependency-list exposed-web-inf open-redirect "
     "proxy-forwarded-host proxy-internal-address claimable-script cors-api-origin-prefix "
-    "cors-api-origin-suffix",
+    "cors-api-origin-suffix unintended-port unintended-public-page login-missing-on-other-port",
 }
 """See tests/unit/scanning/probes."""
 

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+import yaml
 
 from runlane.scanning.probes import webcheck
 from tests.support.scanner.probe_servers import Reply, page, run_job, serve_http
@@ -224,12 +225,20 @@ async def test_relative_url_in_a_script_is_resolved_against_its_page(call, is_re
 
 
 def xml(template, people=PEOPLE, root="customers"):
-    return plain(
-        f"<?xml version='1.0'?><{root}>{''.join(template.format(*each) for each in people)}</{root}>"
+    records = "".join(template.format(*each) for each in people)
+    return plain(f"<?xml version='1.0'?><!-- <x> --><{root}>{records}</{root}>")
+
+
+def embed(records):
+    return page(
+        f'<title>App</title><script type="application/json">{json.dumps({"props": records})}</script>'
     )
 
 
 SAMPLES = [(name, f"user{number}@example.com") for number, (name, _) in enumerate(PEOPLE)]
+USERS = [{"name": name, "email": address, "salary": 51_000} for name, address in PEOPLE]
+AUTHORS = [{"name": name, "email": address} for name, address in PEOPLE]
+TEXTS = [{"name": "Name", "password": each} for each in ("Passwort", "Wachtwoord", "Salasana")]
 DEALERS = [{"name": name, "email": f"info@{address.partition('@')[2]}"} for name, address in PEOPLE]
 
 
@@ -244,6 +253,13 @@ DEALERS = [{"name": name, "email": f"info@{address.partition('@')[2]}"} for name
         (plain(csv("name,email,dob", SAMPLES, "1990-01-02")), None),
         (page(table("Name,Email", PEOPLE).replace("List", "Councillors")), None),
         (plain(json.dumps(DEALERS)), None),
+        (plain(yaml.safe_dump({"staff": USERS})), ""),
+        (Reply(csv("name,email,salary", PEOPLE, "51000", separator="\t").encode("utf-16")), ""),
+        (embed(USERS), ""),
+        (embed(AUTHORS), None),
+        (embed(TEXTS), None),
+        (plain(yaml.safe_dump(AUTHORS)), None),
+        (xml('<shop name="{}" email="{}" lat="53.8"/>'), None),
     ],
 )
 async def test_people_are_told_from_samples_and_contacts_in_each_format(reply, verdict):
@@ -260,6 +276,9 @@ async def test_people_are_told_from_samples_and_contacts_in_each_format(reply, v
         ('<script>button.onclick = () => { window.location.href = "/rows"; }</script>', True),
         ("<script>window\n  .fetch('rows')\n  .then(show)</script>", True),
         ('<script>api = "/api/v1"; fetch("/rows")</script>', True),
+        ('<!-- Not yet: <a href="/rows">Q4</a> -->', True),
+        ('<select onchange="location=this.value"><option value="/rows">Q4</select>', True),
+        ('<select name=folder><option value="/rows">Q4</select>', False),
         ('<button hx-post="/rows">Add</button>', False),
         ('<script>location.href = "/rows" + id + "/archive"</script>', False),
     ],
@@ -268,3 +287,27 @@ async def test_urls_that_a_page_loads_or_opens_by_script_are_crawled(markup, is_
     _, requested, _ = await scan({"/": page(f"<title>Home</title>{markup}")}, only=["records-table-no-auth"])
 
     assert ("/rows" in requested) == is_requested
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "\n".join(map(json.dumps, USERS)),
+        json.dumps({"errors": [], "help": "password " + "x" * 60_000, "data": USERS}),
+    ],
+    ids=["lines", "later list"],
+)
+async def test_people_are_found_anywhere_in_json(body):
+    found, _, _ = await scan(
+        link_to("/list", plain(body)), only=["records-table-no-auth", "api-data-no-auth"]
+    )
+
+    assert found == ["api-data-no-auth /list"]
+
+
+async def test_other_form_of_a_page_is_crawled():
+    home = Reply(b"<title>Home</title>", headers={"Link": '</a.css>; rel=preload, </rows>; rel="alternate"'})
+
+    _, requested, _ = await scan({"/": home}, only=["records-table-no-auth"])
+
+    assert ("/rows" in requested, "/a.css" in requested) == (True, False)

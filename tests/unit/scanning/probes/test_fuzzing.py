@@ -44,6 +44,7 @@ from runlane.scanning.probes import (
     web_witness,
     webcrawl,
 )
+from runlane.scanning.probes.access import judge_access
 from runlane.scanning.probes.certificate_checks import check_certificates
 from runlane.scanning.probes.exchanges import Channel, TcpService, run_exchanges
 from runlane.scanning.probes.http1 import READ_BYTES, ResponseReader
@@ -127,7 +128,7 @@ NOT_PARSERS = {
     # These only pass what they receive to the fuzzed modules, to RE2 or to the browser.
     *("dnsprobe", "netcheck", "nmap_scripts", "port_discovery", "portprobe", "screenshot", "udpcheck", "web"),
     *("dnscheck", "network_checks", "proxy_paths", "redirects", "webcheck", "webprobe", "wildcards"),
-    *("api_checks", "web_rechecks", "web_site", "zone_transfers"),
+    *("api_checks", "login_checks", "web_rechecks", "web_site", "zone_transfers"),
 }
 
 
@@ -316,6 +317,7 @@ async def read_http(head: bytes, body: bytes) -> None:
     orjson.dumps(
         [
             response.inconclusive,
+            judge_access(response),
             *(find_match(rule, response) for rule in rules if rule.detector not in PATH_DETECTORS),
         ]
     )
@@ -363,6 +365,13 @@ WEB_SAMPLES = [
         HEAD % (b"text/html", b""),
         b"<table><tr><th>Name<th>Salary<th>Email<tr><td>Ana<td>5000<td>ana@a.test<td><a href=/1/edit>"
         b"<table><tr><td><input name></table><tr><td>Bo<td>6000<td><a href=mailto:bo>bo@b.test</table>",
+    ],
+    [HEAD % (b"text/xml", b""), b'<?xml?><!-- a --><c><p id="1"><name>Ana</name><dob>1990</dob></p></c>'],
+    [HEAD % (b"text/plain", b""), b"staff:\n- name: 'Ana'\n  salary: 5000\n- name: Bo\n  salary: null\n"],
+    [
+        HEAD % (b"text/html", b"Link: </a.csv>; rel=alternate\r\n"),
+        b'<script type="application/json">[{"name":"A\\"","password":"x1yz"}]</script><!-- <a href=/b> -->'
+        b'<select onchange="location=value"><option value=/c>C</select><input type=email>',
     ],
     [HEAD % (b"text/csv", b""), b'name;password;email\r\nAna;"a""bcd";ana@a.test\r\nBo;efgh;bo@b.test'],
     [HEAD % (b"text/html; charset=utf-16", b""), PAGE.decode().encode("utf-16")],

@@ -57,6 +57,8 @@ async def find_open(files, public=(), *, intent=None, **options):
         (page("<title>Wiki</title><a href=/login>Log in</a><p>Welcome</p>"), "open"),
         (data('{"orders": [1, 2]}'), "open"),
         (replace(redirect("/users/sign_in"), body=PROSE.encode()), "open"),
+        (page(f"<title>Wiki</title>{PROSE}<form><input type=email></form>"), "open"),
+        (page("<title>Sign-in log</title><table><tr><th>User<td>ana</table>"), "open"),
         (DENIED, "login"),
         (page(f"<title>Portal</title>{PASSWORD}"), "login"),
         (page(f"<title>Sign in</title>{PASSWORD}{PROSE}"), "login"),
@@ -66,6 +68,10 @@ async def find_open(files, public=(), *, intent=None, **options):
         (redirect("https://provider.test/o/v2?client_id=1"), "login"),
         (data('{"error": "missing API key"}'), "login"),
         (data('{"detail": "Not authenticated"}', 403), "login"),
+        (
+            page("<title>Welcome back</title><form><input type=email><button>Send link</button></form>"),
+            "unknown",
+        ),
         (page(SHELL.format(PROSE)), "unknown"),
         (page(f"<title>Shop</title>{PASSWORD}{PROSE}"), "unknown"),
         (page("<title>Welcome to nginx!</title><p>It works.</p>"), "none"),
@@ -149,10 +155,20 @@ async def test_front_page_that_redirects_is_public_if_either_path_is(public, kno
 
 async def test_login_page_may_load_its_texts_but_no_records():
     script = '<script>fetch("/en.json");fetch("/margins.json")</script>'
-    files = {"/": page(f"<title>Sign in</title>{PASSWORD}{script}"), "/en.json": data('{"user": "User"}')}
-    files["/margins.json"] = data('[{"item": "tea", "margin": 40}]')
+    files = {
+        "/": page(f"<title>Sign in</title>{PASSWORD}{script}"),
+        "/en.json": data('{"languages": [{"id": "en"}]}'),
+    }
+    files["/margins.json"] = data('{"teas": [{"margin": 40}]}')
 
     assert (await find_open(files))[0] == ["/margins.json"]
+
+
+@pytest.mark.parametrize("path", ["/asset-register/", "/auth/report"])
+async def test_page_is_no_login_for_a_part_of_its_path(path):
+    files = {"/": page(f"<title>Shop</title><a href={path}>More</a>"), path: SHOP["/products/"]}
+
+    assert (await find_open(files, ["/"], intrusive=True))[0] == [path]
 
 
 async def test_declaration_costs_no_request_and_its_absence_reports_nothing():

@@ -2,7 +2,7 @@ id: records-table-no-auth
 name: Table of people opens without authentication
 severity: high
 description: >-
-  A page, or a CSV or XML file, lists records about people. The leak is certain if they have private columns, such as
+  A page, or a CSV, XML or YAML file, lists records about people. The leak is certain if they have private columns, such as
   passwords or salaries, or if the page offers to change them. A list of email addresses alone may be public on
   purpose.
 remediation: >-

@@ -7,5 +7,5 @@ remediation: >-
   `-p 127.0.0.1:PORT:PORT` there. If the port is intended, accept it with `runlane policy exposure review`.
 cwe: [CWE-668]
 references: ['https://docs.docker.com/engine/network/packet-filtering-firewalls/']
-tested_with: nginx, Valkey
+tested_with: nginx
 detector: declared
