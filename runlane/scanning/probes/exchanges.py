@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from functools import partial
 from typing import Final
 
 from runlane.core.backoff import retry
@@ -128,7 +129,11 @@ class TcpService:
 
     @asynccontextmanager
     async def connect(self, alpn: str | None = None) -> AsyncIterator[Channel]:
-        sock = await self.egress.connect(self.address, self.port)
+        # A server for one client, such as Java's debugger, stops listening while it has one.
+        pause = [timedelta(seconds=each) for each in BUSY_DELAYS_S[:1]]
+        sock = await retry(
+            partial(self.egress.connect, self.address, self.port), ConnectionRefusedError, pause
+        )
         context, name = (permissive_context(alpn), self.host) if self.uses_tls else (None, None)
         async with asyncio.timeout(self.timeout_s):
             reader, writer = await asyncio.open_connection(sock=sock, ssl=context, server_hostname=name)

@@ -207,6 +207,28 @@ async def test_mail_server_with_too_many_connections_is_asked_again(
     assert (done.coverage["checks"], done.reason) == ((only, None) if recovers else ([], "incomplete"))
 
 
+@pytest.mark.parametrize("refusals", [1, 2])
+async def test_server_that_stops_listening_after_a_client_is_asked_once_more(monkeypatch, refusals):
+    monkeypatch.setattr(exchanges, "BUSY_DELAYS_S", (0, 0))
+    connect, attempts = Egress.connect, itertools.count()
+
+    async def refuse_at_first(*arguments):
+        if next(attempts) < refusals:
+            raise ConnectionRefusedError
+        return await connect(*arguments)
+
+    async def serve(reader, writer):
+        writer.write(await reader.readexactly(len("JDWP-Handshake")))
+        await reader.readexactly(11)
+        writer.write(b"\0\0\0\x0b\0\0\0\x01\x80\0\0")
+
+    monkeypatch.setattr(Egress, "connect", refuse_at_first)
+    async with serve_tcp(serve) as port:
+        found, done = await check(["jdwp-no-auth"], port=port, tls=False, service="jdwp")
+
+    assert (len(found), done.reason) == ((1, None) if refusals == 1 else (0, "unreachable"))
+
+
 async def test_known_tls_port_may_be_slow_to_answer(sites: Targets, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshakes, "HANDSHAKE_TIMEOUT_S", 0.01)
     monkeypatch.setattr(handshakes, "PATIENCE", 3_000)
