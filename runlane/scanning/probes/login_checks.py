@@ -87,7 +87,7 @@ class LoginChecks:
                 return
             if not _is_content(response, is_loaded=is_loaded):
                 return
-        if not site.client.select_headers(url):
+        if not site.client.sends_credentials(url):
             await self._check_page(url, response)
         elif anonymous := await site.get(url, is_anonymous=True):
             await self._check_page(url, anonymous)
@@ -96,7 +96,9 @@ class LoginChecks:
         """Note the earlier findings that stay undecided. A login on every path decides all of them."""
         site = self._site
         if self._earlier[LOGIN_CHECK] and self._front and judge_access(self._front) is Access.LOGIN:
-            missing = await request_page(site.client, choose_missing(site.root), is_anonymous=True)
+            missing = await request_page(
+                site.client, choose_missing(site.root), is_anonymous=site.client.sends_credentials(site.root)
+            )
             if missing and judge_access(missing.response) is Access.LOGIN:
                 for url in self._earlier[LOGIN_CHECK].keys() - self._judged:
                     if not self._may_repeat(url):
@@ -108,7 +110,7 @@ class LoginChecks:
         self, url: Url, first: WebResponse | None = None, followed: Page | None = None
     ) -> WebResponse | None:
         """Return what a visitor can read at a URL. `first` and `followed` are what the job itself has got."""
-        site, is_anonymous = self._site, bool(self._site.client.select_headers(url))
+        site, is_anonymous = self._site, self._site.client.sends_credentials(url)
         if first is None or is_anonymous:
             first = await site.get(url, is_anonymous=is_anonymous)
         if first is None or has_content_despite_redirect(first):

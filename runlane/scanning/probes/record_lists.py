@@ -34,12 +34,12 @@ _JSON_START: Final = re.compile(rb'(?:\xef\xbb\xbf)?\s*+(?:\[|\{(?!\s*"(?:openap
 _HAS_JSON_LIST: Final = r"\[\s*\{|\}\r?\n\{"
 _EMBEDDED_JSON: Final = r"(?i)<script\b[^<>]*application/json[^<>]*>([^<]*)"
 _XML_START: Final = re.compile(
-    rb"(?s)(?:\xef\xbb\xbf)?\s*+(?:(?><!--.*?-->|<[?!][^>]*+>)\s*+){0,8}+<(?!rss|feed|rdf|svg|project)\w"
+    rb"(?s)(?:\xef\xbb\xbf)?\s*+(?>(?><!--.*?-->|<[?!][^>]*+>)\s*+){0,8}+<(?!rss|feed|rdf|svg|project)\w"
 )
 """The start of data. A feed or a package's description names its authors on purpose."""
-_YAML_START: Final = re.compile(rb"(?:(?:---|#[^\n]*+|(?!openapi|swagger)\w++:)?\s*?\n){0,20}+ *+- ")
+_YAML_START: Final = re.compile(rb"(?>(?:---|#[^\n]*+|(?!openapi|swagger)\w++:)?\s*?\n){0,20}+ *+- ")
 _JSON_FIELD: Final = re.compile(
-    r'"([\w -]{1,60}+)":\s*+(?:"((?:[^"\\]|\\.){0,400}+)"|(-?[0-9.]{1,30}+|null))'
+    r'"([\w -]{1,60}+)":\s*+(?:"((?>[^"\\]|\\.){0,400}+)"|(-?[0-9.]{1,30}+|null))'
 )
 _XML_FIELD: Final = re.compile(r'[<\s]([\w:-]{1,60}+)(?:>([^<]{0,400}+)</|="([^"]{0,400}+)")')
 _YAML_FIELD: Final = re.compile(

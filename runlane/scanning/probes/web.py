@@ -282,6 +282,10 @@ class WebClient:
         withheld = self._target.login_headers
         return {name: value for name, value in self._custom_headers.items() if name not in withheld}
 
+    def sends_credentials(self, url: Url) -> bool:
+        headers = self.select_headers(url)
+        return has_credentials(headers) or any(name in headers for name in self._target.login_headers)
+
     def may_follow(self, url: Url) -> bool:
         """Return whether the scan may request a URL that a page refers to."""
         is_open = url.path == "/" or not url.path.startswith(tuple(self.restricted))

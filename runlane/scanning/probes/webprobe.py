@@ -30,7 +30,6 @@ from runlane.scanning.probes.webcrawl import find_names
 from runlane.scanning.tools import WEBSITE, Category, FanOut, Probe, Tool
 from runlane.scanning.tools.adapters.options import HEADER_OPTIONS
 from runlane.scanning.tools.harmless import is_file
-from runlane.scanning.tools.intent import Access
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.urls import Url
 
@@ -119,7 +118,9 @@ async def _build_record(client: WebClient, chain: list[WebResponse], domain: str
     note_certificate_omissions(record["tls"], first.url, client.omissions)
     with client.omissions.isolate(final.url):
         record["title"] = final.page.title
-        record["access"] = await _judge_access(client, same_origin)
+        if not client.sends_credentials(first.url):
+            shown = next(filter(has_content_despite_redirect, same_origin), same_origin[-1])
+            record["access"] = judge_access(shown)
         if location := final.next_url:
             record["next_url"] = str(location)
         if cut := [response.url for response in chain if response.page.is_truncated]:
@@ -129,16 +130,6 @@ async def _build_record(client: WebClient, chain: list[WebResponse], domain: str
         record["technologies"] = await identify_technologies(client, [*same_host, *versions])
         record["favicon_sha256"] = await _hash_icon(client, same_origin[-1])
     return record
-
-
-async def _judge_access(client: WebClient, chain: list[WebResponse]) -> Access | None:
-    if client.select_headers(root := chain[0].url):
-        try:
-            first = await client.get(root, is_anonymous=True)
-        except EgressDenied, NoHttpResponse:
-            return None
-        chain, _ = await follow_redirects(client, first, same_origin=True, is_entry=True, is_anonymous=True)
-    return judge_access(next(filter(has_content_despite_redirect, chain), chain[-1]))
 
 
 async def _request_version_paths(client: WebClient, root: WebResponse) -> list[WebResponse]:

@@ -179,6 +179,15 @@ async def test_declaration_costs_no_request_and_its_absence_reports_nothing():
     assert len(after) == len(before)
 
 
+async def test_header_that_only_identifies_the_scanner_is_on_every_request():
+    files = {"/": lambda request: SHOP["/products/"] if "from" in request.headers else DENIED}
+
+    (record,), _, _ = await run(webprobe, files, headers={"From": "security@corp.test"})
+    found, _ = await find_open(files, headers={"From": "security@corp.test"})
+
+    assert (record["access"], found) == ("open", ["/"])
+
+
 async def test_pages_that_only_the_scans_credentials_open_are_not_reported():
     def protect(reply):
         return lambda request: reply if "authorization" in request.headers else redirect("/login")
@@ -190,7 +199,7 @@ async def test_pages_that_only_the_scans_credentials_open_are_not_reported():
 
     (record,), _, _ = await run(webprobe, files, headers=TOKEN)
 
-    assert record["access"] == "login"
+    assert "access" not in record
     assert (await find_open(files, headers=TOKEN, intrusive=True))[0] == ["/about"]
 
 
