@@ -76,6 +76,13 @@ async def recheck_findings(site: Site, findings: Iterable[str], *, is_crawled: b
     return unsettled
 
 
+def list_closed_findings(site: Site) -> set[str]:
+    """Return the URLs of the earlier findings at which the server closed the connection."""
+    closed = {(url.path, url.query) for url in site.closed}
+    texts = (each.partition(" ")[2] for each in site.job.target.known_findings)
+    return {text for text in texts if (url := site.root.join(text)) and (url.path, url.query) in closed}
+
+
 async def _note_references(site: Site, check: Check, url: Url, finding: str) -> None:
     """Note whether the URL of an unclaimed site or bucket still leads to its provider."""
     rule, response = site.rules[check], await site.get(url)

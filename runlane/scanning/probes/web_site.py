@@ -96,6 +96,8 @@ class Site:
     """Conclusive responses to a plain GET, which the checks and the crawl share."""
     reused_bytes: int = 0
     unanswered: set[Url] = field(default_factory=set)
+    closed: list[Url] = field(default_factory=list)
+    """The requests that got `NO_RESPONSE`. A crashing worker looks the same, so they prove no fix."""
     denied: dict[Url, None] = field(default_factory=dict)
     """The URLs that refused a plain GET."""
     examined: set[Url] = field(default_factory=set)
@@ -199,6 +201,8 @@ class Site:
             self.note(error.inconclusive)
             return None
         self.is_reachable = True
+        if response.status == NO_RESPONSE:
+            self.closed.append(url)
         if is_plain and response.status in (401, 403):
             self.denied[url] = None
         self.failures = self.failures + 1 if response.status == 429 else 0

@@ -30,6 +30,7 @@ from runlane.scanning.probes.web_detectors import select_shown
 from runlane.scanning.probes.web_rechecks import (
     describe_directories,
     find_change,
+    list_closed_findings,
     list_finding_directories,
     recheck_findings,
 )
@@ -197,6 +198,7 @@ async def _check_site(site: Site, logins: LoginChecks) -> ProbeResult:
 
 def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: set[str]) -> ProbeResult:
     has_login = has_credentials(site.client.select_headers(site.root))
+    unsettled |= list_closed_findings(site)
     for directory, each in site.witnesses.items():
         witness[directory] = str(each)
         is_application = survey.has_script and each.front is not None and each.front.is_shell
@@ -629,6 +631,7 @@ async def _check_paths(site: Site, survey: _Survey, mounts: Sequence[str]) -> se
             find = partial(survey.page_checks.find, check, rule)
             urls = survey.page_checks.select(check, rule, earlier)
         for url in urls:
+            closed = len(site.closed)
             with site.job.omissions.isolate(f"{check.id} at {url}"):
                 try:
                     found = await find(url)
@@ -641,6 +644,8 @@ async def _check_paths(site: Site, survey: _Survey, mounts: Sequence[str]) -> se
                     continue
                 fields = survey.page_checks.describe_finding(url) if rule.detector == "scripts" else {}
                 await _record(site, check, url, found, **fields)
+            if url in earlier and len(site.closed) > closed:
+                site.closed.append(url)  # The check requests variants of the finding's URL.
         if earlier and rule.detector == "scripts":
             site.references[check.id] = survey.page_checks.list_owned_hosts()
         site.covered.add(check.id)

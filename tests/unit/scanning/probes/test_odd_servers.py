@@ -96,7 +96,7 @@ async def test_outages_and_blocks_are_inconclusive(tmp_path: Path, config: str, 
     ("rule", "is_fixed"),
     [
         *(("deny all", True), ("return 404", True), ("return 302 /", True), ("return 401", True)),
-        *(("return 429", False), ("return 444", True), ("return 403 'Blocked by ModSecurity'", False)),
+        *(("return 429", False), ("return 403 'Blocked by ModSecurity'", False)),
     ],
 )
 async def test_only_a_fix_counts_as_absence(tmp_path: Path, rule: str, is_fixed: bool) -> None:
@@ -107,6 +107,20 @@ async def test_only_a_fix_counts_as_absence(tmp_path: Path, rule: str, is_fixed:
     assert result.complete
     assert ("'exposed-env'" in str(result.coverage["checks"])) is is_fixed
     assert result.coverage.get("inconclusive") == (None if is_fixed else [f"{site.origin}/old/.env"])
+
+
+@pytest.mark.parametrize("rule", ["return 444", "return 408"])
+async def test_closed_connection_proves_no_fix_but_leaves_the_scan_complete(
+    tmp_path: Path, rule: str
+) -> None:
+    with serve(tmp_path, f"location ~ ^(/old)?/.env$ {{ {rule}; }}") as (site, _nginx):
+        _, first = await site.scan(webcheck.run_job)
+        site.known = ("/old/.env", "/deleted/.env")
+        _, retest = await site.scan(webcheck.run_job)
+
+    assert (first.complete, first.coverage.get("inconclusive")) == (True, None)
+    assert (retest.complete, retest.coverage["inconclusive"]) == (True, [f"{site.origin}/old/.env"])
+    assert "exposed-env" in retest.coverage["checks"]
 
 
 def catch_all(markup: str) -> str:
