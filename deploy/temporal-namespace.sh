@@ -22,7 +22,7 @@ create_namespace() {
 
 retry create_namespace
 present=$(retry temporal operator search-attribute list --namespace "$namespace")
-for attribute in WorkspaceId:Keyword ProjectId:Keyword RunKind:Keyword RunStatus:Keyword \
+for attribute in WorkspaceId:Keyword ProjectId:Keyword RunKind:Keyword RunStatus:Keyword RunKey:Keyword \
     Definition:Keyword ParentRun:Keyword Chain:Keyword Targets:KeywordList Tools:KeywordList JobRetries:Int; do
     name=${attribute%%:*}
     if ! printf '%s\n' "$present" | grep -qw "$name"; then

@@ -561,6 +561,43 @@ CREATE POLICY tenant_write ON connectors TO runlane_api USING ((workspace_id = (
 GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE connectors TO runlane_system;
 GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE connectors TO runlane_api;
 
+-- conversions
+
+CREATE TABLE conversions (
+    id uuid DEFAULT uuidv7() NOT NULL,
+    workspace_id uuid NOT NULL,
+    run_id uuid NOT NULL,
+    source text NOT NULL,
+    original text NOT NULL,
+    value jsonb NOT NULL,
+    snapshot text,
+    release text NOT NULL,
+    is_changed boolean NOT NULL,
+    is_used boolean DEFAULT false NOT NULL,
+    outdated_approvals text[] DEFAULT '{}'::text[] NOT NULL
+);
+
+ALTER TABLE ONLY conversions FORCE ROW LEVEL SECURITY;
+COMMENT ON TABLE conversions IS 'What an application has made of a stored value that its code cannot read.';
+COMMENT ON COLUMN conversions.original IS 'Names the stored value, in a way that also holds in reruns.';
+COMMENT ON COLUMN conversions.outdated_approvals IS 'The approvals that have yet to be asked again for it.';
+ALTER TABLE ONLY conversions
+    ADD CONSTRAINT conversions_pkey PRIMARY KEY (id);
+CREATE INDEX conversions_outdating ON conversions USING btree (run_id) WHERE (cardinality(outdated_approvals) > 0);
+CREATE INDEX conversions_run ON conversions USING btree (run_id, original);
+ALTER TABLE ONLY conversions
+    ADD CONSTRAINT conversions_workspace_id_fkey FOREIGN KEY (workspace_id) REFERENCES workspaces(id) ON DELETE CASCADE;
+ALTER TABLE ONLY conversions
+    ADD CONSTRAINT conversions_workspace_id_run_id_fkey FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories(workspace_id, id) ON DELETE CASCADE;
+ALTER TABLE conversions ENABLE ROW LEVEL SECURITY;
+CREATE POLICY tenant ON conversions TO runlane_api USING ((workspace_id = (NULLIF(current_setting('runlane.workspace'::text, true), ''::text))::uuid));
+CREATE POLICY worker_all ON conversions TO runlane_worker USING (COALESCE((workspace_id = ANY (( SELECT runlane_worker_workspaces() AS runlane_worker_workspaces)::uuid[])), (workspace_id IS NOT NULL)));
+CREATE POLICY worker_unused ON conversions AS RESTRICTIVE FOR DELETE TO runlane_worker USING ((NOT is_used));
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE conversions TO runlane_system;
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE conversions TO runlane_api;
+GRANT SELECT,INSERT,DELETE ON TABLE conversions TO runlane_worker;
+GRANT UPDATE(is_used) ON TABLE conversions TO runlane_worker;
+
 -- daily_statistics
 
 CREATE TABLE daily_statistics (
@@ -1451,8 +1488,10 @@ CREATE TABLE job_histories (
     message_seed uuid,
     is_given_up boolean DEFAULT false NOT NULL,
     concurrency_per text,
+    key_wait text,
     CONSTRAINT job_histories_check CHECK (((status = ANY (ARRAY['completed'::text, 'failed'::text, 'cancelled'::text])) = (closed_at IS NOT NULL))),
     CONSTRAINT job_histories_hops_check CHECK (((hops >= 0) AND (hops <= 8))),
+    CONSTRAINT job_histories_key_wait_check CHECK ((key_wait = ANY (ARRAY['wait'::text, 'replace'::text]))),
     CONSTRAINT job_histories_max_age_days_check CHECK ((max_age_days > 0)),
     CONSTRAINT job_histories_name_check CHECK (((length(name) >= 1) AND (length(name) <= 200))),
     CONSTRAINT job_histories_priority_check CHECK (((priority >= 0) AND (priority <= 4))),
@@ -1470,6 +1509,7 @@ COMMENT ON COLUMN job_histories.owner IS 'Temporal run ID of the current workflo
 COMMENT ON COLUMN job_histories.jobs_pruned_at IS 'Pruned runs are not listed but stay readable by ID.';
 COMMENT ON COLUMN job_histories.redacted_input IS 'The input without its credentials, if it has any.';
 COMMENT ON COLUMN job_histories.target_ids IS 'The targets that a thin run no longer has in run_targets.';
+COMMENT ON COLUMN job_histories.key_wait IS 'Set until a run that was started with if_running has its key.';
 ALTER TABLE ONLY job_histories
     ADD CONSTRAINT job_histories_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY job_histories
@@ -1478,7 +1518,11 @@ CREATE INDEX job_histories_by_key ON job_histories USING btree (workspace_id, ke
 CREATE INDEX job_histories_chain ON job_histories USING btree (chain_id, id) WHERE (chain_id IS NOT NULL);
 CREATE INDEX job_histories_children ON job_histories USING btree (parent_id, parent_job_id, id) WHERE (parent_id IS NOT NULL);
 CREATE INDEX job_histories_closed ON job_histories USING btree (workspace_id, closed_at) WHERE (closed_at IS NOT NULL);
-CREATE UNIQUE INDEX job_histories_key ON job_histories USING btree (workspace_id, key) WHERE ((key IS NOT NULL) AND (closed_at IS NULL));
+CREATE UNIQUE INDEX job_histories_key ON job_histories USING btree (workspace_id, key, (
+CASE
+    WHEN (key_wait IS NULL) THEN workspace_id
+    ELSE id
+END)) WHERE ((key IS NOT NULL) AND (closed_at IS NULL));
 CREATE INDEX job_histories_limited ON job_histories USING btree (definition_id, concurrency_per) WHERE ((concurrency_key IS NOT NULL) AND (closed_at IS NULL));
 CREATE INDEX job_histories_list ON job_histories USING btree (workspace_id, created_at DESC, id DESC);
 CREATE INDEX job_histories_open ON job_histories USING btree (created_at) WHERE (closed_at IS NULL);
@@ -3704,11 +3748,13 @@ CREATE TABLE sent_values (
     undo_id text,
     is_discarded boolean DEFAULT false NOT NULL,
     key_seed uuid NOT NULL,
-    is_put_back boolean DEFAULT false NOT NULL
+    is_put_back boolean DEFAULT false NOT NULL,
+    release text
 );
 
 ALTER TABLE ONLY sent_values FORCE ROW LEVEL SECURITY;
 COMMENT ON TABLE sent_values IS 'A value that was sent to a chain of runs, and the run that has received it.';
+COMMENT ON COLUMN sent_values.release IS 'The release that has accepted it, if its chain has left that.';
 ALTER TABLE ONLY sent_values
     ADD CONSTRAINT sent_values_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY sent_values

@@ -47,9 +47,9 @@ class Progress:
             ended = sum(c.count for c in self.counts if c.step_id == step.step_id and c.outcome != RETRIED)
             left = step.jobs_total - ended if step.status is StepStatus.RUNNING else 0
             if step.status is not StepStatus.SKIPPED:
-                lines.append(
-                    describe_step(step, self.counts) + (f" Jobs left: {left:,}." if left > 0 else "")
-                )
+                has_rest = left > 0 and (step.is_scan or step.for_each)
+                rest = f" {'Jobs' if step.is_scan else 'Elements'} left: {left:,}." if has_rest else ""
+                lines.append(describe_step(step, self.counts) + rest)
         skipped = [step.step_id for step in steps if step.status is StepStatus.SKIPPED]
         return [*lines, describe_skipped(skipped)] if skipped else lines
 

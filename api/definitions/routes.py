@@ -14,6 +14,8 @@ from api.definitions.schemas import (
     ReleaseQuery,
     Rollback,
     RolledBack,
+    StoredValues,
+    ValuesToCheck,
 )
 from api.dependencies import Access, AppResources, Paging, PlatformAdmin, ReadRuns, WorkspaceAdmin, WriteRuns
 from api.problems import problems
@@ -132,6 +134,20 @@ async def check_code(access: ReadRuns, resources: AppResources, body: CodeToChec
     access.principal.require(Permission.WORK_ITEMS_READ)
     async with resources.system_connection(access.workspace_id) as conn:
         return await check.check_candidate(conn, access.workspace_id, body.to_candidate())
+
+
+@router.post("/releases/check/values", responses=problems(Conflict))
+async def list_values_to_check(
+    access: ReadRuns, resources: AppResources, body: ValuesToCheck
+) -> StoredValues:
+    """Get the stored values that a version of an application would have to read in some runs.
+
+    This changes nothing. It also needs the permission `work_items:read`.
+    """
+    access.principal.require(Permission.WORK_ITEMS_READ)
+    async with resources.system_connection(access.workspace_id) as conn:
+        runs = await check.describe_values(conn, access.workspace_id, body.to_candidate(), body.run_ids)
+    return StoredValues(runs=[each.model_dump(mode="json") for each in runs])
 
 
 @router.post("/platform/releases/rollback", responses=problems(NotFound, Conflict))

@@ -1,10 +1,11 @@
 """Request and response models for workflow definitions."""
 
 from typing import Annotated
+from uuid import UUID
 
 from pydantic import Field, StringConstraints, ValidationError
 
-from api.schemas import JsonObject, ReasonRequest, RequestModel
+from api.schemas import JsonObject, ReasonRequest, RequestModel, ResponseModel
 from runlane.core.errors import Invalid
 from runlane.core.read_models import described, read_model
 from runlane.core.validation import raising_invalid
@@ -96,3 +97,15 @@ class CodeToCheck(RequestModel):
         if not all(isinstance(each.definition.get("name"), str) for each in workflows):
             raise Invalid("A workflow's definition has no `name`. Add one.", code="release.code")
         return Candidate(self.application, self.modules, workflows, tasks)
+
+
+class ValuesToCheck(CodeToCheck):
+    """A version of an application, and some of the runs that its check has listed in `to_read`."""
+
+    run_ids: list[UUID] = Field(min_length=1, max_length=100)
+
+
+class StoredValues(ResponseModel):
+    """What the Python SDK needs to try the arguments of some runs' remaining steps."""
+
+    runs: list[JsonObject]

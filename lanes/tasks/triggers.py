@@ -18,7 +18,7 @@ from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Connection, Pool
 from runlane.db.parking import describe_error, is_outage
 from runlane.registry.automation import backfills, event_runs, timeouts, triggers
-from runlane.registry.runs import child_keys, concurrency
+from runlane.registry.runs import child_keys, concurrency, key_waits, repeated_approvals
 from runlane.registry.scans import retest_steps
 
 log = structlog.get_logger(__name__)
@@ -29,6 +29,7 @@ POLL_INTERVAL: Final = timedelta(seconds=1)
 
 _HAS_WORK: Final = f"""SELECT EXISTS (SELECT FROM pending_triggers) OR {retest_steps.HAS_STEPS}
   OR {concurrency.HAS_QUEUED_RUNS} OR {child_keys.HAS_WAITING_JOBS} OR {backfills.HAS_WAITING_TIMES}
+  OR {repeated_approvals.HAS_OUTDATED}
   OR EXISTS (SELECT FROM commands WHERE done_at IS NULL AND due_at <= statement_timestamp())"""  # noqa: S608
 
 _HANDLERS: Final = {
@@ -52,6 +53,8 @@ async def start_triggered(pool: Pool) -> int:
     # Starting a run takes many queries, so this is not left to the relay that sends commands to Temporal.
     async with pool.acquire() as conn:
         await retest_steps.advance_steps(conn)
+        await key_waits.nudge_due_runs(conn)
+        await repeated_approvals.nudge_due_runs(conn)
         await concurrency.nudge_due_runs(conn)
         await child_keys.release_jobs(conn)
         await backfills.start_due_runs(conn)

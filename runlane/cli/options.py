@@ -5,6 +5,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import wraps
 from pathlib import Path
@@ -13,7 +14,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from runlane.cli.choices import choices
-from runlane.cli.client import Json, get_field, open_client
+from runlane.cli.client import ApiClient, Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.core.parsed_text import parse_json
 from runlane_sdk._values.durations import count_seconds
@@ -231,7 +232,9 @@ def require_scope(scope: Json) -> Json:
 Inputs = Annotated[
     list[str] | None,
     typer.Option(
-        "--input", help="The workflow's input: NAME=TEXT, NAME:=JSON or a whole JSON object. Repeatable."
+        "--input",
+        help="The workflow's input: NAME=VALUE, which gets the field's type, NAME:=JSON, or a whole JSON "
+        "object. Repeatable.",
     ),
 ]
 RunKey = Annotated[
@@ -241,8 +244,49 @@ RunKey = Annotated[
 RunTimeout = Annotated[int | None, duration_option("Fail a run that takes longer.")]
 
 
-def parse_inputs(inputs: list[str]) -> Json:
-    """Parse the values of `Inputs`, or raise `CommandError`. Text stays text, even if it looks like 1.10."""
+def select_run_scope(definition: str, scope: Json) -> Json:
+    """Return the request field `scope` of a run. Without a workflow, it is a scan and needs hosts."""
+    if definition == DEFAULT_DEFINITION and not scope:
+        detail = "Name a workflow or, for a scan, select the hosts with --target, --host, --tag or --project."
+        raise CommandError(detail, ExitCode.USAGE, hint="runlane workflow list")
+    return {"scope": scope}
+
+
+def read_inputs(client: ApiClient, definition: object, inputs: list[str] | None) -> Json:
+    """Like `parse_inputs`, with the schema of a workflow's document, or of the saved one with this name."""
+    document: Any = definition
+    if inputs and isinstance(definition, str):
+        document = {}
+        with suppress(CommandError):  # The key may not read workflows. Starting reports an unknown one.
+            document = client.get(f"/v1/definitions/{client.resolve_name('/v1/definitions', definition)}")[
+                "body"
+            ]
+    if not (inputs and isinstance(document, dict)):
+        return parse_inputs(inputs or [])
+    return parse_inputs(inputs, document.get("input_schema") or {"properties": document.get("inputs") or {}})
+
+
+def _takes_text(field: object, models: Mapping[str, Any]) -> bool:
+    from runlane_sdk._engine.run_keys import resolve_schema
+
+    rules = resolve_schema(field, models)
+    if members := rules.get("anyOf") or rules.get("oneOf"):
+        return any(_takes_text(each, models) for each in members)
+    if "enum" in rules:
+        return any(isinstance(each, str) for each in rules["enum"])
+    return "string" in rules.get("type", "string")
+
+
+def _read_text(text: str, field: object, models: Mapping[str, Any]) -> object:
+    """Text that the field cannot take is sent as it is, so that the API says what is wrong."""
+    if not _takes_text(field, models):
+        with suppress(ValueError):
+            return parse_json(text.lower() if text.lower() in ("true", "false") else text)
+    return text
+
+
+def parse_inputs(inputs: list[str], schema: Mapping[str, Any] = {}) -> Json:
+    """Parse the values of `Inputs`, or raise `CommandError`. A text field gets text, even if it is 1.10."""
     found: Json = {}
     for text in inputs:
         name, equals, value = text.partition("=")
@@ -251,8 +295,12 @@ def parse_inputs(inputs: list[str]) -> Json:
                 found |= parse_json(text)
             elif not (equals and name.rstrip(":")):
                 raise ValueError("there is no NAME=")  # noqa: TRY301
+            elif name.endswith(":"):
+                found[name.removesuffix(":")] = parse_json(value)
             else:
-                found[name.removesuffix(":")] = parse_json(value) if name.endswith(":") else value
+                found[name] = _read_text(
+                    value, schema.get("properties", {}).get(name), schema.get("$defs", {})
+                )
         except ValueError as error:
             detail = f"--input expects NAME=TEXT, NAME:=JSON or a JSON object, but got {text!r}: {error}."
             raise CommandError(detail, ExitCode.USAGE) from None

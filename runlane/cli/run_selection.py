@@ -34,8 +34,9 @@ _OPTIONS: Final = {
         list[str] | None,
         typer.Option(
             "--waits-for",
-            help=f"Filter by what the run is waiting for: {_WAITS}. Here `value` means a signal, `resume` "
-            "means that the run is paused, and `repair` means that a problem blocks it. Repeatable.",
+            help=f"Filter by what the run is waiting for: {_WAITS}. `signal` is the same as `value`, "
+            "`resume` means that the run is paused, and `repair` means that a problem blocks it. "
+            "Repeatable.",
         ),
     ],
     "error_type": Annotated[

@@ -89,7 +89,7 @@ def print_logs(client: ApiClient, run_id: str, query: Query, *, follow: bool, as
     if printer.is_empty and client.get(f"/v1/runs/{run_id}")["thinned_at"]:
         note("The logs of this run are past their retention period.")
     elif printer.is_empty:
-        note("No matching task has logged anything. For the output of a scan, use `runlane job tail`.")
+        note("No matching step has logged anything. For the output of a scan, use `runlane job tail`.")
 
 
 class LogPrinter:

@@ -244,7 +244,11 @@ INVARIANTS: Final = (
         JOIN jobs j ON j.id = a.job_id
         JOIN run_needs n ON n.run_id = j.run_id AND n.step_id = j.step_id
         JOIN run_steps u ON u.run_id = n.run_id AND u.step_id = n.needs
-        WHERE (u.closed_at IS NULL OR a.claimed_at < u.closed_at) AND (
+        WHERE (u.closed_at IS NULL OR a.claimed_at < u.closed_at) AND NOT (
+          -- An approval that is asked again was closed by its first decision.
+          u.tool_id = '{WorkflowTool.APPROVAL}' AND EXISTS (
+            SELECT FROM jobs WHERE (run_id, step_id, generation, status) = (u.run_id, u.step_id, 0, 'completed')
+              AND completed_at <= a.claimed_at)) AND (
           u.tolerance IS NULL OR j.toolset = '{WORKFLOW_TOOLSET}' OR EXISTS (
             SELECT FROM jobs e
             WHERE e.run_id = j.run_id AND e.step_id = u.step_id AND e.generation = 0

@@ -74,7 +74,13 @@ async def run_command_relay(settings: Settings, client: Client, stop: asyncio.Ev
     """
 
     async def step() -> bool | timedelta:
-        result = await relay_once(pool, client, settings.dispatch_limits, settings.browser_url)
+        result = await relay_once(
+            pool,
+            client,
+            settings.dispatch_limits,
+            settings.browser_url,
+            sends_keys=settings.temporal_run_keys,
+        )
         health.report_progress(LOOP_NAME)
         return result.has_open and (result.done > 0 or POLL_INTERVAL)
 
@@ -87,7 +93,7 @@ async def run_command_relay(settings: Settings, client: Client, stop: asyncio.Ev
 
 
 async def relay_once(
-    pool: Pool, client: Client, limits: DispatchLimits, console_url: str = ""
+    pool: Pool, client: Client, limits: DispatchLimits, console_url: str = "", *, sends_keys: bool = False
 ) -> RelayResult:
     """Send one batch of commands to Temporal. Failed ones are retried later."""
     async with pool.acquire() as conn, conn.transaction():
@@ -96,7 +102,7 @@ async def relay_once(
             conn, [item.schedule_id for item in due if item.schedule_id]
         )
         turns = {kind: asyncio.Semaphore(MAX_CONCURRENT_CALLS) for kind in RELAYED_KINDS}
-        context = _SendContext(client, limits, console_url, plans, turns)
+        context = _SendContext(client, limits, console_url, sends_keys, plans, turns)
         errors = await asyncio.gather(*(_send(context, command) for command in due))
         failed = {item.command_id: error for item, error in zip(due, errors, strict=True) if error}
         await commands.mark_done(conn, [item.command_id for item in due if item.command_id not in failed])
@@ -113,6 +119,7 @@ class _SendContext:
     client: Client
     limits: DispatchLimits
     console_url: str
+    sends_keys: bool
     plans: Mapping[UUID, schedules.DesiredSchedule]
     turns: Mapping[CommandKind, asyncio.Semaphore]
 
@@ -183,7 +190,9 @@ async def _call_temporal(context: _SendContext, command: TemporalCommand) -> Non
                     await terminate_if_stuck(client, run.run_id)
                 to_start = RunToStart(run.run_id, run.workspace_id, run.kind, run.label)
                 with tracing.resume_trace(str(command.payload.get("traceparent", ""))):
-                    await start_run_workflow(client, to_start, context.limits, context.console_url)
+                    await start_run_workflow(
+                        client, to_start, context.limits, context.console_url, with_key=context.sends_keys
+                    )
         case CommandKind.NUDGE:
             if not await _complete_step(client, command):
                 await client.get_workflow_handle(command.workflow_id).signal(names.NUDGE_SIGNAL)

@@ -34,6 +34,7 @@ __all__ = [
     "ReceiveRef",
     "RunFailed",
     "RunHandle",
+    "RunSnapshot",
     "Scope",
     "Service",
     "Skip",
@@ -76,7 +77,7 @@ if TYPE_CHECKING:
     from runlane_sdk.kinds import ClaimLane, Limit, Payload, WorkKind
     from runlane_sdk.models import Finding, Host, Service
     from runlane_sdk.outcomes import CancelOutcome, Failure
-    from runlane_sdk.runs import Decision, ReceiveRef, RunHandle, StepRef
+    from runlane_sdk.runs import Decision, ReceiveRef, RunHandle, RunSnapshot, StepRef
     from runlane_sdk.scope import Scope
     from runlane_sdk.snoozes import Snooze
     from runlane_sdk.steps import JobResult, Step, current_step

@@ -128,6 +128,12 @@ class ServerStandIn(Queue, Protocol):
 
     def find_cause(self, run_id: UUID) -> BaseException | None: ...
 
+    def note_wait(self, run_id: UUID, step_id: str | None) -> None: ...
+
+    def is_awaited(self, run_id: UUID) -> bool: ...
+
+    def explain_wait(self, run_id: UUID | str) -> str: ...
+
 
 QUEUE_OVERRIDES: Final[list[ServerStandIn]] = []
 """The test helper adds a queue here, which then stands in for the API and the queue worker."""
@@ -390,6 +396,7 @@ class Client(RestClient):
         scope: Scope | None = None,
         key: str | None = None,
         reuse: bool | None = None,
+        if_running: Literal["wait", "replace"] | None = None,
         timeout_s: int | None = None,
         config: Mapping[str, Mapping[str, object]] | None = None,
         name: str | None = None,
@@ -415,6 +422,7 @@ class Client(RestClient):
                 does not define its own key.
             reuse: Whether to return the latest run with the same key, even a finished run, instead of
                 starting another. Defaults to the workflow's `reuse`, or else to False.
+            if_running: Whether to `wait` for an unfinished run with the same key, or to `replace` it.
             timeout_s: Overrides the workflow's timeout, in seconds.
             config: Overrides of step options, by step name.
             name: The run's display name.
@@ -449,8 +457,7 @@ class Client(RestClient):
             "max_age_days": max_age_days,
         }
         body: Json = {field: value for field, value in fields.items() if value is not None}
-        path = "/v1/runs" if reuse is None else f"/v1/runs?reuse={json.dumps(reuse)}"
-        started = self.post(path, body, idempotent=True)
+        started = self.post(build_start_path(reuse, if_running), body, idempotent=True)
         if warning := started.get("warning"):
             logging.getLogger(__name__).warning("%s", warning)
         return self.get_run(str(started["run_id"]))
@@ -653,6 +660,16 @@ class _ItemWatch:
         return WorkItem.model_validate(self._client.get(f"/v1/work-items/{self._item_id}", query))
 
 
+def build_start_path(reuse: bool | None, if_running: str | None) -> str:
+    """Return the path of a request that starts a run, or raise `InvalidInput` (`run.key`)."""
+    if if_running not in (None, "wait", "replace"):
+        raise InvalidInput(f"if_running is {if_running!r}. Use 'wait' or 'replace'.", code="run.key")
+    options = {"reuse": None if reuse is None else json.dumps(reuse), "if_running": if_running}
+    return "/v1/runs?{}".format("&".join(f"{name}={each}" for name, each in options.items() if each)).rstrip(
+        "?"
+    )
+
+
 class _RunWatch:
     """Checks whether a run has ended, or one of its steps has got far enough."""
 
@@ -665,6 +682,7 @@ class _RunWatch:
         self._step_id = step_id
         self._until = "started" if until == "started" else "ended"
         self._running: list[str] = []
+        self._stand_in = QUEUE_OVERRIDES[-1] if client._is_default and QUEUE_OVERRIDES else None
 
     def check(self, wait_s: float) -> Run | None:
         run = self._read(wait_s)
@@ -680,9 +698,12 @@ class _RunWatch:
             subject = f"Step {step_id!r} of run {self._run_id}" if step_id else f"Run {self._run_id}"
             verb = "start" if step_id and self._until == "started" else "end"
             running = ", ".join(self._running)
+            hint = self._stand_in.explain_wait(self._run_id) if self._stand_in else ""
             raise TimeoutError(
-                f"{subject} did not {verb} within {self.timeout} s. The run waits for: {running}."
+                f"{subject} did not {verb} within {self.timeout} s. The run waits for: {running}.{hint}"
             )
+        if self._stand_in:
+            self._stand_in.note_wait(run.id, self._step_id)
         return run
 
     def _read(self, wait_s: float) -> Run:

@@ -93,7 +93,10 @@ class Run(Resource):
     next_id: UUID | None = None
     """The runs before and after it in the chain."""
     unread_values: dict[str, int] = {}
-    """For a repeating workflow, the number of queued signals for each `receive` step."""
+    """For a repeating workflow, the number of queued signals for each `receive` step.
+
+    Those that a parent keeps for a child count under `CHILD_STEP.RECEIVE_STEP`.
+    """
     holds_key: bool = False
     """Whether it is a failed loop, behind which the signals for its key wait."""
     scheduled_at: datetime | None = None

@@ -3,17 +3,19 @@
 import asyncio
 import logging
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
-from typing import Any, Generic, Protocol, TypeVar, cast
+from typing import Any, Generic, Protocol, Self, cast
 from uuid import UUID
 
 from pydantic import BaseModel, ValidationError
+from typing_extensions import TypeVar
 
 from runlane_sdk._discovery import is_importing
+from runlane_sdk._engine.arguments import INPUT
 from runlane_sdk._engine.step_graph import UNSUCCESSFUL, Condition
-from runlane_sdk._values.large_values import LoadText, expand, expand_snapshot
+from runlane_sdk._values.large_values import expand, expand_snapshot
 from runlane_sdk._values.snapshots import FindModule, take_snapshot
 from runlane_sdk._values.untyped import as_plain_json
 from runlane_sdk._values.values import ValueType, dump_undeclared
@@ -24,6 +26,7 @@ from runlane_sdk.outcomes import CancelOutcome
 from runlane_sdk.tasks import FUNCTION_ATTRIBUTES, Task
 
 T = TypeVar("T")
+InputT = TypeVar("InputT", default=Any)
 T_co = TypeVar("T_co", covariant=True)
 
 
@@ -160,7 +163,37 @@ def dump_signal(step: ReceiveRef[T] | str, value: T) -> dict[str, object]:
 
 
 @dataclass(frozen=True)
-class RunHandle:
+class RunSnapshot(Generic[InputT]):
+    """What a run had got to when `RunHandle.read` was called.
+
+    Attributes:
+        run: The run, with its `status`, its `iteration` and the `statuses` of its steps.
+        input: Its input as the workflow's class, or as a `dict` if this process has not imported that.
+    """
+
+    run: Run
+    input: InputT
+    _reader: "_ValueReader" = field(repr=False, compare=False)
+
+    def result(self, step: StepRef[T] | str) -> T | None:
+        """Download the result of `step`, or return None if that step had not completed.
+
+        A fan-out gives a list of the results that it has by now. Types and errors are as for
+        `RunHandle.result`.
+        """
+        found = self.run.get_step(get_step_id(step, self._reader.workflow))
+        if not (found.for_each or found.status == "completed"):
+            return None
+        values = self._reader.read_results(step, found.step_id)
+        return cast("T | None", values if found.for_each else next(iter(values), None))
+
+    async def aresult(self, step: StepRef[T] | str) -> T | None:
+        """The async form of `result`."""
+        return await asyncio.to_thread(self.result, step)
+
+
+@dataclass(frozen=True)
+class RunHandle(Generic[InputT]):
     """A handle for monitoring and controlling a workflow run.
 
     Get a handle from `Workflow.start` or `Workflow.find`, or create one with `RunHandle(run_id, client)`.
@@ -191,7 +224,19 @@ class RunHandle:
         """Return `accepted`, `running`, `completed`, `failed` or `cancelled`."""
         return self.client.get_latest_run(self.id).status
 
-    def latest(self) -> "RunHandle":
+    def read(self) -> "RunSnapshot[InputT]":
+        """Return the run's current input and its results so far, without waiting.
+
+        For a workflow that repeats, this reads the current iteration.
+
+        Raises:
+            InvalidInput: This version of the input's class cannot read the run's input (`run.input`).
+        """
+        run = self.client.get_latest_run(self.id)
+        reader = _ValueReader(self.client, run, self.workflow)
+        return RunSnapshot(run, reader.read_input(), reader)
+
+    def latest(self) -> Self:
         """For a workflow that repeats, return a handle to its most recent run."""
         return replace(self, id=self.client.get_latest_run(self.id).id)
 
@@ -252,7 +297,7 @@ class RunHandle:
         confirmed: bool = False,
         current_release: bool = False,
         reason: str | None = None,
-    ) -> "RunHandle":
+    ) -> Self:
         """Start a new run that repeats this finished run, and return its handle.
 
         By default, it repeats every step. While a compensation is pending, a rerun executes only that.
@@ -316,7 +361,14 @@ class RunHandle:
         }
         self.client.post(self._path(step, "settle"), body)
 
-    def send(self, step: ReceiveRef[T] | str, value: T, *, key: str | None = None) -> None:
+    def send(
+        self,
+        step: ReceiveRef[T] | str,
+        value: T,
+        *,
+        key: str | None = None,
+        child: StepRef[object] | str | None = None,
+    ) -> None:
         """Send a signal to a `receive` step. Sending the same value again has no effect.
 
         If the workflow repeats, signals are queued, and each run receives the oldest unread signal.
@@ -326,6 +378,8 @@ class RunHandle:
             value: The signal's value, which becomes the step's result.
             key: An idempotency key of up to 200 characters. A repeating workflow requires a key, and ignores
                 a signal whose key it has seen before.
+            child: A child step of this run, if `step` belongs to that child. This run then keeps the signal
+                until the child starts.
 
         Raises:
             InvalidInput: The value has the wrong type (`step.value`), or it exceeds 8 MiB or cannot be
@@ -337,10 +391,16 @@ class RunHandle:
                 else must send it (`step.own_run`).
             ApiError: The workflow repeats, and `key` is missing (`step.key`) or 1,000 signals are unread
                 (`step.queue_full`).
+            ApiError: `child` is a fan-out, or no child step (`step.not_child`).
         """
         body = dump_signal(step, value)
         if key is not None:
             body["key"] = key
+        if child is not None:
+            body["child"] = get_step_id(child, self.workflow)
+            step = get_step_id(
+                step, child.child.name if isinstance(child, ChildRef) and child.child else None
+            )
         self.client.post(self._path(step, "send"), body, idempotent=True)
 
     def approve(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
@@ -394,6 +454,10 @@ class RunHandle:
         """The async form of `status`."""
         return await asyncio.to_thread(self.status)
 
+    async def aread(self) -> "RunSnapshot[InputT]":
+        """The async form of `read`."""
+        return await asyncio.to_thread(self.read)
+
     async def acancel(self, reason: str | None = None) -> CancelOutcome:
         """The async form of `cancel`."""
         return await asyncio.to_thread(self.cancel, reason)
@@ -411,7 +475,7 @@ class RunHandle:
         confirmed: bool = False,
         current_release: bool = False,
         reason: str | None = None,
-    ) -> "RunHandle":
+    ) -> Self:
         """The async form of `rerun`."""
         return await asyncio.to_thread(
             self.rerun,
@@ -435,11 +499,18 @@ class RunHandle:
         """The async form of `settle`."""
         await asyncio.to_thread(self.settle, step, reason, took_effect=took_effect, result=result, job=job)
 
-    async def asend(self, step: ReceiveRef[T] | str, value: T, *, key: str | None = None) -> None:
+    async def asend(
+        self,
+        step: ReceiveRef[T] | str,
+        value: T,
+        *,
+        key: str | None = None,
+        child: StepRef[object] | str | None = None,
+    ) -> None:
         """The async form of `send`."""
-        await asyncio.to_thread(self.send, step, value, key=key)
+        await asyncio.to_thread(self.send, step, value, key=key, child=child)
 
-    async def alatest(self) -> "RunHandle":
+    async def alatest(self) -> Self:
         """The async form of `latest`."""
         return await asyncio.to_thread(self.latest)
 
@@ -474,26 +545,61 @@ class RunHandle:
         if not UNSUCCESSFUL.isdisjoint([run.status] if run.closed_at else statuses):
             raise RunFailed(run) from QUEUE_OVERRIDES[-1].find_cause(run.id) if QUEUE_OVERRIDES else None
         found = run.get_step(get_step_id(step, self.workflow))
-        jobs = self.client.items(f"/v1/runs/{run.id}/steps/{found.step_id}/results", {"sort": "position"})
-        completed: list[Any] = [job for job in jobs if job["status"] == "completed"]
-        if not (completed or found.for_each):
+        values = _ValueReader(self.client, run, self.workflow).read_results(step, found.step_id)
+        if not (values or found.for_each):
             detail = f"Step {found.step_id!r} of run {run.id} is {found.status} and has no result."
             raise PermanentError(f"{detail} Read a step that every branch reaches.", code="step.no_result")
-        load = cache(partial(self.client.get_large_value, run.id))
-        try:
-            values = [_restore_job(step, job, load) for job in completed]
-        except ValidationError as error:
-            detail = (
-                f"The result of step {found.step_id!r} does not match its annotation. Read it by its name."
-            )
-            raise InvalidInput.from_validation(error, detail, "step.result_type") from None
-        except ValueError as error:
-            raise InvalidInput(str(error), code="step.result_type") from None
         return cast("T", values if found.for_each else values[0])
 
 
-def _restore_job(step: StepRef[object] | str, job: Mapping[str, Any], load: LoadText) -> Any:
-    stored = expand(job["value"], load)
-    if isinstance(step, str):
-        return as_plain_json(stored)
-    return step.job_type.restore_result(stored, expand_snapshot(job.get("snapshot"), load))
+class _ValueReader:
+    """Downloads the values of one run, and restores them with the types that this process has."""
+
+    def __init__(self, client: Client, run: Run, workflow: str | None) -> None:
+        from runlane_sdk.workflows import DECLARED  # That module builds on this one.
+
+        self.workflow = workflow
+        self._client = client
+        self._run = run
+        self._declared = DECLARED.get(workflow or run.name)
+        self._load = cache(partial(client.get_large_value, run.id))
+
+    def read_input(self) -> Any:
+        if not self._declared or self._run.thinned_at:
+            return self._run.input
+        stored: Any = self._client.get(f"/v1/runs/{self._run.id}/input")
+        values = expand(stored["input"], self._load)
+        snapshot = expand_snapshot(stored["snapshot"], self._load)
+        restore = partial(self._declared.input.restore_current, is_validated=stored["is_validated"])
+        try:
+            return self._restore(INPUT, values, lambda: restore(values, snapshot))
+        except ValueError as error:
+            detail = f"The input of run {self._run.id} does not match its class. {error}"
+            raise InvalidInput(f"{detail} Add a conversion, or read `Run.input`.", code="run.input") from None
+
+    def read_results(self, step: StepRef[object] | str, step_id: str) -> list[Any]:
+        jobs: Any = self._client.items(
+            f"/v1/runs/{self._run.id}/steps/{step_id}/results", {"sort": "position"}
+        )
+        try:
+            return [self._restore_job(step, job) for job in jobs if job["status"] == "completed"]
+        except ValidationError as error:
+            detail = f"The result of step {step_id!r} does not match its annotation. Read it by its name."
+            raise InvalidInput.from_validation(error, detail, "step.result_type") from None
+        except ValueError as error:
+            raise InvalidInput(str(error), code="step.result_type") from None
+
+    def _restore_job(self, step: StepRef[object] | str, job: Mapping[str, Any]) -> Any:
+        stored = expand(job["value"], self._load)
+        if isinstance(step, str):
+            return as_plain_json(stored)
+        snapshot = expand_snapshot(job.get("snapshot"), self._load)
+        return self._restore(step.step_id, stored, lambda: step.job_type.restore_result(stored, snapshot))
+
+    def _restore(self, source: str, stored: object, restore: Callable[[], object]) -> object:
+        try:
+            return restore()
+        except ValueError:
+            if not (self._declared and (converter := self._declared.find_converter(source))):
+                raise
+            return converter.restore(as_plain_json(stored))

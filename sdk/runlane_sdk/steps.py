@@ -213,6 +213,51 @@ class JobSources(BaseModel, frozen=True):
     """The job's `element` and its `snapshot`, and under `undone` those of the job that it undoes."""
 
 
+class ValueVersion(BaseModel, frozen=True):
+    """A stored value, or what a conversion has made of it."""
+
+    id: UUID | None = None
+    """Set for an output that has been stored."""
+    value: Any = None
+    snapshot: str | None = None
+    is_changed: bool = False
+    """For a new output, whether its JSON differs from what it was converted from."""
+
+
+class Convertible(BaseModel, frozen=True):
+    """A stored value that a worker may have to convert, or that has been converted before."""
+
+    source: str
+    """`$input`, or a step."""
+    name: str
+    """Stands for the value in its run, and in that run's reruns."""
+    original: ValueVersion | None
+    outputs: list[ValueVersion]
+    """These two have what fits the worker's JSON Schemas, oldest first."""
+    latest: Any
+    """What to convert: the JSON of the last output that an attempt has used, or else of the original."""
+    known: list[UUID]
+    """All stored outputs."""
+
+
+class ConversionUse(BaseModel, frozen=True):
+    """The output that an attempt has chosen for a `Convertible`."""
+
+    source: str
+    name: str
+    known: list[UUID]
+    version: ValueVersion
+
+
+class ConversionVerdict(BaseModel, frozen=True):
+    """Why an attempt cannot go on with its outputs. If nothing is set, it can."""
+
+    is_stale: bool = False
+    wait_s: float = 0
+    """Set while an approval is being asked again."""
+    refused_by: str | None = None
+
+
 class Adaptation(BaseModel, frozen=True):
     """How a worker runs a step whose data another release has written."""
 
@@ -224,6 +269,32 @@ class Adaptation(BaseModel, frozen=True):
 
     A key is `$input`, `$input.NAME`, `$element` or a `name_result`.
     """
+    convertible: dict[str, Convertible] = {}
+    """By `$input` or a `name_result`."""
+
+
+class StepToCheck(BaseModel, frozen=True):
+    """A remaining step of a `RunToCheck`."""
+
+    step_id: str
+    adaptation: Adaptation
+    pending: list[str]
+    """The parameters whose values do not exist yet."""
+
+
+class RunToCheck(BaseModel, frozen=True):
+    """The stored values of a run, with their large parts, and the steps that have yet to read them."""
+
+    run_id: UUID
+    name: str
+    release: str | None
+    through: str | None
+    """Set if it describes a child or a next iteration, which this step of the run is yet to start."""
+    definition: dict[str, Any]
+    input: dict[str, Any] | None
+    validation: InputValidation | None
+    results: dict[str, list[JobResult]]
+    steps: list[StepToCheck]
 
 
 def name_result(step_id: str, subject_id: UUID) -> str:
@@ -232,6 +303,8 @@ def name_result(step_id: str, subject_id: UUID) -> str:
 
 ADAPT_STEP: Final = Function("runs.adapt_step", UUID, Adaptation)
 """Takes the running item's id. Fails with `work.unreadable` if the run's data does not fit the worker."""
+USE_CONVERSIONS: Final = Function("runs.use_conversions", list[ConversionUse], ConversionVerdict)
+"""Stores the new outputs among those that the running item is about to use."""
 GET_STEP: Final = Function("runs.get_step", UUID, Step)
 """Takes the running item's id."""
 GET_JOB_RESULTS: Final = Function("runs.get_job_results", tuple[str, UUID | None], list[JobResult])

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator
 from difflib import get_close_matches
 from typing import Annotated
+from urllib.parse import urlencode
 from uuid import UUID
 
 import typer
@@ -32,9 +33,9 @@ from runlane.cli.options import (
     expand_target,
     is_file_argument,
     new_run,
-    parse_inputs,
-    require_scope,
+    read_inputs,
     scope_query,
+    select_run_scope,
     with_scope,
     without_none,
 )
@@ -130,6 +131,14 @@ def start(
             "the workflow's `reuse` option.",
         ),
     ] = None,
+    if_running: Annotated[
+        str | None,
+        typer.Option(
+            "--if-running",
+            metavar="wait|replace",
+            help="If an unfinished run has this key, begin after it, or cancel it and begin in its place.",
+        ),
+    ] = None,
     timeout: RunTimeout = None,
     scheduled_at: Annotated[
         str | None,
@@ -152,14 +161,15 @@ def start(
             definition, *values = values
         if values:
             scope["targets"] = [*map(expand_target, values), *scope_query(scope).get("target", ())]
-        body = new_run(definition, options) | {"input": parse_inputs(inputs or []), "priority": priority}
-        body |= require_scope(scope) if definition == DEFAULT_DEFINITION else {"scope": scope}
+        body = new_run(definition, options) | select_run_scope(definition, scope)
+        body |= {"input": read_inputs(client, body["definition"], inputs), "priority": priority}
         body |= by_change(changed, max_age) | {"key": key, "timeout_s": timeout}
         if name:
             body["name"] = name
         if scheduled_at:
             body["scheduled_at"] = scheduled_at
-        path = PATH if reuse is None else f"{PATH}?reuse={str(reuse).lower()}"
+        choices = {"reuse": None if reuse is None else str(reuse).lower(), "if_running": if_running}
+        path = f"{PATH}?{urlencode({name: each for name, each in choices.items() if each})}".rstrip("?")
         started = client.post(path, body, idempotent=True)
     run_id = str(started["run_id"])
     is_reused = started.get("is_reused")
@@ -275,7 +285,7 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     if found.get("next_id"):
         fields.append(("NEXT RUN", found["next_id"]))
     if found.get("unread_values"):
-        fields.append(("UNREAD VALUES", f"runlane api GET runs/{found['id']}/unread-values"))
+        fields.append(("UNREAD SIGNALS", f"runlane api GET runs/{found['id']}/unread-values"))
     if found.get("holds_key"):
         fields.append(
             ("SIGNALS WAIT", f"Rerun it with --failed, or: runlane run cancel {found['id']} --give-up")
@@ -463,14 +473,16 @@ def cancel(
         return
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/cancel", {"reason": reason})
-    text = f"Cancelled run {result['run_id']} and {result['jobs']} jobs."
+    text = f"Cancelled run {result['run_id']}."
     if result["outcome"] == "pending":
         text = (
             f"The cancellation of run {result['run_id']} is pending, because it may be too late. "
             "See the outcome with `runlane run watch`."
         )
     if steps := get_field(result, "finishing", list[str]):
-        text += f" The started tasks of {', '.join(steps)} finish first. Stop one with `runlane job cancel`."
+        text += (
+            f" The running attempts of {', '.join(steps)} finish first. Stop one with `runlane job cancel`."
+        )
     if steps := get_field(result, "clean_up", list[str]):
         text += f" It ends after its clean-up: {', '.join(steps)}. Stop that with `runlane run step cancel`."
     if result["continues"]:
@@ -671,6 +683,12 @@ def send_value(
             "--message-key", help="An idempotency key for this signal. Required if the workflow repeats."
         ),
     ] = None,
+    child: Annotated[
+        str | None,
+        typer.Option(
+            "--child", help="A child step of RUN. STEP is then a step of that child, which may start later."
+        ),
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Send a signal (a JSON value) to a `receive` step.
@@ -678,6 +696,7 @@ def send_value(
     You can send the value before the step starts. Sending the same value again has no effect.
     """
     body = {"value": _parse_json(value)} | ({} if message_key is None else {"key": message_key})
+    body |= {} if child is None else {"child": child}
     with open_client() as client:
         if by_key:
             if not (found := client.find_run_by_key(run)):
@@ -749,9 +768,9 @@ def cancel_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFl
     with open_client() as client:
         path = f"/v1/runs/{client.resolve('/v1/runs', run)}/steps/{step}/cancel"
         result = client.post(path, {"reason": reason})
-    text = f"Cancelled step {result['step_id']} of run {result['run_id']} and {result['jobs']} jobs."
+    text = f"Cancelled step {result['step_id']} of run {result['run_id']}."
     if result["status"] == "running":
-        text += " Its started tasks finish first. Stop one with `runlane job cancel`."
+        text += " Its running attempts finish first. Stop one with `runlane job cancel`."
     if result["continues"]:
         text += f" {result['continues']}"
     print_result(result, text, as_json=as_json)

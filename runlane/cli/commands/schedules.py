@@ -24,11 +24,11 @@ from runlane.cli.options import (
     by_change,
     duration_option,
     new_run,
-    parse_inputs,
     parse_options,
     read_definition,
-    require_scope,
+    read_inputs,
     scope_query,
+    select_run_scope,
     with_scope,
 )
 from runlane.cli.output import (
@@ -105,9 +105,9 @@ def create(
     body |= {field: value for field, value in changes.items() if value is not None}
     with open_client() as client:
         body |= (
-            new_run(definition, options) | {"input": parse_inputs(inputs or [])} | by_change(changed, max_age)
+            new_run(definition, options) | by_change(changed, max_age) | select_run_scope(definition, scope)
         )
-        body |= require_scope(scope) if definition == DEFAULT_DEFINITION else {"scope": scope}
+        body["input"] = read_inputs(client, body["definition"], inputs)
         created = client.post(PATH, body, idempotent=True)
     _print(created, as_json)
 
@@ -149,12 +149,15 @@ def update(
         body["definition"] = read_definition(definition)
     if options:
         body["config"] = parse_options(options)
-    if inputs:
-        body["input"] = parse_inputs(inputs)
     if scope:
         body["scope"] = scope
     with open_client() as client:
-        result = client.patch(f"{PATH}/{client.resolve_name(PATH, schedule)}", body)
+        path = f"{PATH}/{client.resolve_name(PATH, schedule)}"
+        if inputs:
+            body["input"] = read_inputs(
+                client, body.get("definition") or client.get(path)["definition"], inputs
+            )
+        result = client.patch(path, body)
     _print(result, as_json)
 
 

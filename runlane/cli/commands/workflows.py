@@ -1,10 +1,13 @@
 """The `runlane workflow` commands."""
 
+import json
 import os
 import shlex
 import subprocess
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from graphlib import TopologicalSorter
+from itertools import batched
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Annotated, Any, Final
@@ -76,6 +79,7 @@ RELEASE_COLUMNS: Final = (
     Column("OPEN RUNS", "open_runs"),
     Column("DEPLOYED", "created_at"),
 )
+RUNS_PER_REQUEST: Final = 50
 STRANDED_COLUMNS: Final = (
     Column("RUN OR WORK ITEM", "id"),
     Column("NAME", "name"),
@@ -265,10 +269,11 @@ def check(
     Exits with code 10 if it cannot. It checks the workspace of your API key, which only needs to read.
     """
     import asyncio
+    from tempfile import NamedTemporaryFile
 
     from runlane.settings import Settings
     from runlane.work.kinds import ProcessLimits
-    from runlane.work.runner.programs import load_application
+    from runlane.work.runner.programs import check_values, load_application
 
     export_app_options(apps, app_dir, env_file)
     settings = Settings.load()
@@ -286,10 +291,20 @@ def check(
         "workflows": [each.model_dump(mode="json") for each in program.workflows],
         "tasks": {name: each.model_dump(mode="json") for name, each in program.types.items()},
     }
-    with open_client() as client:
-        found: dict[str, Any] = client.request(
-            "POST", "/v1/releases/check", json=code, timeout=CHECK_TIMEOUT_S
-        )
+    with open_client() as client, NamedTemporaryFile("w", encoding="utf-8") as file:
+        post = partial(client.request, "POST", timeout=CHECK_TIMEOUT_S)
+        found: dict[str, Any] = post("/v1/releases/check", json=code)
+        for run_ids in batched(found.pop("to_read"), RUNS_PER_REQUEST, strict=False):
+            values: Any = post("/v1/releases/check/values", json=code | {"run_ids": run_ids})
+            file.writelines(f"{json.dumps(run)}\n" for run in values["runs"])
+        file.flush()
+        if file.tell():
+            limits = ProcessLimits(settings.work_memory_limit_mb, import_timeout_s=CHECK_TIMEOUT_S)
+            unreadable = asyncio.run(check_values(program, limits, Path(file.name)))
+            named = {(each["run_id"], each["step_id"]) for each in found["stranded"]}
+            new = [each for each in unreadable if (each["run_id"], each["step_id"]) not in named]
+            found["stranded"] += [each | {"work_item_id": None, "field": None} for each in new]
+            found["total"] += len(new)
     if as_json:
         print_json(found)
     else:
@@ -311,7 +326,7 @@ def _print_check(found: dict[str, Any], subject: str) -> None:
         if unlisted := found["total"] - len(found["stranded"]):
             print(f"… and {unlisted:,} more.")
         note(
-            "Change the code, keep the workers of those releases, or move a run with "
+            "Change the code, add a conversion, keep the workers of those releases, or move a run with "
             "`runlane run rerun RUN --current-release`."
         )
     if found["unchecked"]:

@@ -113,6 +113,7 @@ from runlane.db.tables.policies import (
 )
 from runlane.db.tables.runs import (
     commands,
+    conversions,
     job_histories,
     message_counts,
     operations,

@@ -23,6 +23,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from api.health.checks import advise_supervised
 from api.health.model import CHECK_TIMEOUT_S, CheckLevel, CheckResult, describe_error
 from runlane.clients import temporal
+from runlane.core import names
 from runlane.core.config import TemporalConfig
 from runlane.db.connection import open_connection
 from runlane.local.embedded.temporal_settings import SEARCH_ATTRIBUTES
@@ -93,6 +94,9 @@ async def _check_search_attributes(client: Client) -> CheckResult:
         for (name, kind), exists in zip(SEARCH_ATTRIBUTES.items(), found, strict=True)
         if not exists
     ]
+    if missing == [f"{names.SA_RUN_KEY} (Keyword)"]:
+        detail = f"RUNLANE_TEMPORAL_RUN_KEYS has no effect until {missing[0]} is registered."
+        return CheckResult("temporal search attributes", CheckLevel.OK, detail)
     if missing:
         detail = f"Runs cannot start until these are registered: {', '.join(missing)}."
         return CheckResult("temporal search attributes", CheckLevel.FAIL, detail)

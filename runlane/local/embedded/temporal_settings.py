@@ -12,6 +12,7 @@ SEARCH_ATTRIBUTES: Final[Mapping[str, str]] = {
     names.SA_RUN_STATUS: "Keyword",
     names.SA_DEFINITION: "Keyword",
     names.SA_PARENT_RUN: "Keyword",
+    names.SA_RUN_KEY: "Keyword",
     names.SA_CHAIN: "Keyword",
     names.SA_TARGETS: "KeywordList",
     names.SA_TOOLS: "KeywordList",

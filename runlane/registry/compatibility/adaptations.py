@@ -4,14 +4,15 @@ Source: `docs/adr/0065-run-a-step-if-its-data-fits.md`.
 """
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Final
 from uuid import UUID
 
 from runlane.core.errors import Invalid
 from runlane.core.offload import run_in_thread
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, Record
 from runlane.registry.compatibility.step_fit import Code, Document, JobRef, RunFit, get_task_name
-from runlane.registry.compatibility.stored_runs import CodeLoader, FanOuts, has_large_values
+from runlane.registry.compatibility.stored_runs import CodeLoader, FanOuts, has_large_values, read_signal
 from runlane.registry.jobs.item_lookup import FROM_ITEM_JOB
 from runlane.work import large_values
 from runlane.work.declared_types import Misfit
@@ -26,6 +27,7 @@ SELECT j.run_id, j.step_id, j.subject_id, j.spec, h.definition, w.release
 JOIN work_items w ON w.workspace_id = $1 AND w.id = $2
 """
 
+_UNREAD_VALUE: Final = "SELECT value, release FROM sent_values WHERE workspace_id = $1 AND id = $2"
 # The earlier defaults win. A run that already has these is not locked.
 _MARK: Final = """
 WITH marked AS (
@@ -49,20 +51,34 @@ async def mark_as_mixed(
     return parent_id
 
 
+async def find_job(conn: Connection, context: CallContext) -> Record:
+    if not (job := await conn.fetchrow(_JOB, context.workspace_id, context.item_id)):
+        raise Invalid("This item is not a step of a run.", code="step.none")
+    return job
+
+
 async def adapt_step(context: CallContext, _item_id: UUID) -> Adaptation:
     """Return how the worker that has claimed a step runs it, or raise `Invalid` (`work.unreadable`)."""
     workspace_id = context.workspace_id
     async with context.pool.acquire() as conn:
-        if not (job := await conn.fetchrow(_JOB, workspace_id, context.item_id)):
-            raise Invalid("This item is not a step of a run.", code="step.none")
+        job = await find_job(conn, context)
         run_id = job["run_id"]
         step_id = job["step_id"]
         loader = CodeLoader(conn, workspace_id)
         code = await loader.load(job["release"])
         fan_outs = _list_fan_outs(job["definition"], step_id, code, job["subject_id"])
         run = (await loader.load_runs([run_id], fan_outs))[run_id]
+        if "is_unread" in job["spec"]:  # It compensates a signal that no step has received.
+            ((attached, release),) = await conn.fetch(_UNREAD_VALUE, workspace_id, job["subject_id"])
+            await loader.load(release)
+            signal = read_signal(job["subject_id"], attached, release or run.release)
+            run = replace(
+                run, results={**run.results, job["definition"]["jobs"][step_id]["undoes"]: [signal]}
+            )
         if has_large_values(run):
-            run = await loader.expand(run, _list_judged_sources(job["definition"], step_id, code))
+            may_convert = run.outputs or code.conversions.get(job["definition"]["name"])
+            sources = None if may_convert else _list_judged_sources(job["definition"], step_id, code)
+            run = await loader.expand(run, sources)
         spec = await large_values.load(conn, workspace_id, job["spec"])
         fit = RunFit(run, code, loader.releases)
         try:
@@ -103,6 +119,6 @@ def _list_fan_outs(definition: Document, step_id: str, code: Code, subject_id: U
 def _describe_refusal(release: str, own: str | None, misfit: Misfit) -> str:
     worker = f"a worker of {own}" if own and own != release else "a worker with the code that wrote this data"
     return (
-        f"The release {release} cannot run this step. {misfit} Deploy code that can, start {worker}, or use "
-        "`runlane run rerun --current-release`."
+        f"The release {release} cannot run this step. {misfit} Deploy code that can read or convert the "
+        f"value, start {worker}, or use `runlane run rerun --current-release`."
     )

@@ -11,9 +11,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
-from typing import Any, Final
+from typing import Any, Final, cast
 from uuid import UUID
 
+from runlane.registry.compatibility.value_versions import Output, list_versions, name_result_value
 from runlane.work.declared_types import (
     ANY,
     NO_VALUE,
@@ -28,11 +29,16 @@ from runlane.work.declared_types import (
 )
 from runlane.work.task_versions import TaskVersion, match_parameters
 from runlane_sdk._engine.arguments import ELEMENT, INPUT, RESULT, get_input_key
+from runlane_sdk._engine.child_signals import SEPARATOR, name_signal
+from runlane_sdk._engine.input_types import InputValidation
+from runlane_sdk._engine.linked_runs import PassedInput
 from runlane_sdk._engine.step_graph import TASK_PREFIX, WorkflowTool, find_upstream
 from runlane_sdk._values.large_values import is_reference
-from runlane_sdk._values.untyped import as_plain_json
+from runlane_sdk._values.snapshots import describe_elements, find_field_snapshot
+from runlane_sdk._values.untyped import as_plain_json, wrap
 from runlane_sdk._workflow_steps import list_completed
-from runlane_sdk.steps import Adaptation, name_result
+from runlane_sdk.errors import InvalidInput
+from runlane_sdk.steps import Adaptation, Convertible, StepToCheck, ValueVersion, name_result
 
 Document = Mapping[str, Any]
 """A definition, or one of its steps, as JSON values."""
@@ -50,6 +56,8 @@ _NO_RELEASE: Final = (
 )
 _CHILD_RELEASE: Final = "child"
 """Stands for the release of a child that has yet to start. A real name has an `@`."""
+_NEXT_RELEASE: Final = "next"
+"""Likewise, for the next iteration of a loop."""
 
 
 def declare(schema: object) -> DeclaredType:
@@ -74,6 +82,21 @@ class Code:
     workflows: Mapping[str, Document] = field(default_factory=dict)
     """Definitions by name."""
     tasks: Mapping[str, TaskVersion] = field(default_factory=dict)
+    conversions: Mapping[str, Collection[str]] = field(default_factory=dict)
+    digests: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    """By workflow, these fields of its `WorkflowSpec`."""
+
+    @classmethod
+    def from_declarations(cls, declared: Mapping[str, Document], tasks: Mapping[str, TaskVersion]) -> Code:
+        return cls(
+            {name: each["spec"]["definition"] for name, each in declared.items()},
+            tasks,
+            {name: each["spec"].get("conversions", ()) for name, each in declared.items()},
+            {name: each.get("digests", {}) for name, each in declared.items()},
+        )
+
+    def converts(self, workflow: str, source: str) -> bool:
+        return source in self.conversions.get(workflow, ())
 
     def find_input_type(self, workflow: str) -> DeclaredType | None:
         if not (definition := self.workflows.get(workflow)):
@@ -111,6 +134,7 @@ class StoredResult:
     """Whether it comes from a run that this one repeats."""
     task: str | None = None
     """The task that has written it. After a rerun on another release, that need not be its step's."""
+    snapshot: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,10 +155,17 @@ class RunData:
     """The remaining steps that have started all their children, which are runs of their own."""
     is_looping: bool = False
     """Whether the current release is to start its next run."""
-    unread: Sequence[tuple[str, object]] = ()
-    """The values that wait in its chain, each with its step."""
+    unread: Mapping[str, Sequence[StoredResult]] = field(default_factory=dict)
+    """By step, the signals that wait in its chain or for its children."""
     parent: tuple[RunData, str] | None = None
     """Its parent, and the step that waits for it."""
+    outputs: Mapping[str, Sequence[Output]] = field(default_factory=dict)
+    """By `Convertible.name`, what conversions have made of its values, oldest first."""
+    validation: InputValidation | None = None
+    given_input: Mapping[str, object] | None = None
+    """The input before its validation, if `input` is the outcome. These two are loaded only for a check."""
+    input_release: str | None = None
+    """For an iteration that has yet to start, the release that has written its input."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +218,16 @@ class RunFit:
         self._new_steps: Mapping[str, Document] = code.workflows.get(self._name, {}).get("jobs", {})
         self._argument_misfits: dict[str, Misfit | None] = {}
         self._misfits: dict[str, Misfit | None] = {}
+        self._convertible: dict[str, dict[str, Convertible]] = {}
+
+    @property
+    def run(self) -> RunData:
+        return self._run
+
+    @property
+    def own(self) -> Code:
+        """The code of the run's release."""
+        return self._own
 
     def list_misfits(self) -> Iterator[tuple[str, Misfit]]:
         """Yield each step at which the run would wait for other code, with the reason."""
@@ -220,9 +261,85 @@ class RunFit:
     def adapt(self, step_id: str, job: JobRef) -> tuple[Adaptation, dict[str, object]]:
         """Return how the code runs one job, and the defaults that it adds. Raises `Misfit`."""
         with distrusting_schemas():
-            adapted = self._read_arguments(step_id, job)
+            adaptation, added = self._read_arguments(step_id, job)
             self._check_readers(step_id)
-        return adapted
+            return self._add_convertible(step_id, adaptation), added
+
+    def describe_step(self, step_id: str) -> StepToCheck:
+        """Like `adapt`, for all jobs of a step that fits. `values` has a fan-out's whole list."""
+        step = self._steps[step_id]
+        adaptation, _ = self._read_arguments(step_id, None)
+        if adaptation.values.pop(ELEMENT, None) is not None:
+            source = self._describe(self._steps[step.get("undoes", step_id)]["for_each"], step_id, None)
+            with suppress(Misfit):
+                adaptation.values.update(_read_source(source, None, ANY, Reader()))
+
+        def is_pending(origin: str) -> bool:
+            if origin.startswith(INPUT):
+                return self._run.input is None
+            results = self._run.results.get(step["undoes"] if origin == RESULT else origin, ())
+            return origin != ELEMENT and not any(each.is_completed for each in results)
+
+        pending = [name for name, origin in adaptation.arguments.items() if is_pending(origin)]
+        return StepToCheck(
+            step_id=step_id, adaptation=self._add_convertible(step_id, adaptation), pending=pending
+        )
+
+    def _add_convertible(self, step_id: str, adaptation: Adaptation) -> Adaptation:
+        undone = self._steps[step_id].get("undoes", step_id)
+        own = {RESULT: undone, ELEMENT: self._steps[undone].get("for_each", "")}
+        sources = {own.get(origin, origin) for origin in adaptation.arguments.values()}
+        for source in (INPUT, *(sources & self._steps.keys())):
+            adaptation.convertible.update(self._list_convertible(source))
+        return adaptation
+
+    def _list_convertible(self, source: str) -> dict[str, Convertible]:
+        """Return the values of `$input` or a step that the code can convert, or read in a converted form."""
+        if source not in self._convertible:
+            found = self._convertible[source] = {}
+            converts = self._code.converts(self._name, source)
+            wanted = self._find_source_type(source, self._code) if converts or self._run.outputs else None
+            for key, name, original, written in self._list_originals(source) if wanted else ():
+                known = self._run.outputs.get(name, ())
+                outputs = [
+                    (each, self._find_source_type(source, self._releases.get(each.release) or Code()))
+                    for each in known
+                    # A corrected function replaces an output that no attempt has used.
+                    if each.is_used or not converts or self._releases.get(each.release) is self._code
+                ]
+                stored = list_versions(source, name, (original, written), outputs, known, wanted or ANY)
+                if converts or stored.outputs:
+                    found[key] = stored
+        return self._convertible[source]
+
+    def _list_originals(self, source: str) -> Iterator[tuple[str, str, ValueVersion, DeclaredType | None]]:
+        """Yield each stored value with its key in an `Adaptation`, its name and the type that wrote it."""
+        if source == INPUT and self._run.input is not None:
+            yield INPUT, INPUT, ValueVersion(value=wrap(dict(self._run.input))), self._own_input
+        for each in self._run.results.get(source, ()):
+            if each.is_completed and each.value is not None:
+                element_id = each.subject_id if "for_each" in self._steps[source] else None
+                name = name_result_value(source, element_id, each.value)
+                version = ValueVersion(value=each.value, snapshot=each.snapshot)
+                yield name_result(source, each.subject_id), name, version, self._find_writer(source, each)
+
+    def _find_source_type(self, source: str, code: Code) -> DeclaredType | None:
+        if source == INPUT:
+            return code.find_input_type(self._name)
+        step = self._steps[source]
+        namesake = code.workflows.get(self._name, {}).get("jobs", {}).get(source)
+        return code.find_result_type(step if get_task_name(step) else namesake)
+
+    def _needs_conversion(self, source: str, key: str) -> bool:
+        """Return whether a worker gets a value only in a converted form, which has the code's own type."""
+        stored = self._list_convertible(source).get(key)
+        return stored is not None and stored.original is None
+
+    @cached_property
+    def _is_input_converted(self) -> bool:
+        if self._run.input is None:
+            return self._code.converts(self._name, INPUT) and not covers(self._new_input, self._own_input)
+        return self._needs_conversion(INPUT, INPUT)
 
     def has_other_types(self, step_id: str) -> bool:
         """Return whether the code has changed the parameters or the result of a step's function."""
@@ -230,7 +347,10 @@ class RunFit:
 
     def check_result(self, step_id: str) -> None:
         """Raise `Misfit` unless the code's own version of a step can read what that step has stored."""
-        source = self._describe_step(step_id)
+        readers = [self._steps[key] for key in self._run.remaining if "signature" not in self._steps[key]]
+        # The server itself can call no conversion.
+        is_passed_on = any(step_id in (_get_read_step(each), each.get("for_each")) for each in readers)
+        source = self._describe_step(step_id, may_convert=not is_passed_on)
         for _, value, written in source.values if source.new else ():
             Reader().read(value, written, source.new or ANY, step_id)
 
@@ -371,6 +491,8 @@ class RunFit:
         if origin == RESULT:
             return "undoes" in step
         if key := get_input_key(origin):
+            if self._is_input_converted:
+                return key in self._new_input.model.fields
             return key in (self._own_input.model.fields if self._run.input is None else self._run.input)
         needs = {
             name: [each["undoes"]] if "undoes" in each else each.get("needs", ())
@@ -387,6 +509,8 @@ class RunFit:
                 (name, step["config"][name]) in each.parameters.defaults.items() for each in tasks if each
             )
         origin = step["arguments"][name]
+        if origin.startswith(INPUT) and self._is_input_converted:
+            return True
         source = self._describe(origin, step_id, None)
         if origin == INPUT:
             source = replace(source, new=self._code.find_input_type(self._name))
@@ -433,6 +557,10 @@ class RunFit:
         else:
             own, new = (each.model.fields.get(key) for each in (self._own_input, self._new_input))
             source = _Source(f"input.{key}", own=own, new=new)
+        if self._is_input_converted:
+            if key is not None and source.new is None:
+                raise Misfit(source.path, "is missing from the converted input. Keep its name as an alias.")
+            return source
         if given is None:
             return replace(source, coming=source.own, is_open=True)
         if key is None:
@@ -456,10 +584,10 @@ class RunFit:
             values = [(ELEMENT, _as_plain(element), values[0][2])]
         return replace(source, values=values, may_lack_value=False)
 
-    def _describe_step(self, step_id: str, job: JobRef | None = None) -> _Source:
+    def _describe_step(self, step_id: str, job: JobRef | None = None, *, may_convert: bool = True) -> _Source:
         step = self._steps[step_id]
         own = self._find_own_result_type(step_id)
-        new = self._code.find_result_type(step if get_task_name(step) else self._find_new_step(step_id))
+        new = self._find_source_type(step_id, self._code)
         results = self._run.results.get(step_id, ())
         if job and "for_each" in step:
             results = [each for each in results if each.subject_id == job.subject_id]
@@ -470,10 +598,11 @@ class RunFit:
         ]
         is_open = step_id in self._run.remaining and not job and ("for_each" in step or not values)
         is_lacking = step_id in self._run.results and (not values or len(values) < len(results))
+        is_new = is_open and (self._code.converts(self._name, step_id) or self._will_write(step_id))
         return _Source(
             step_id,
-            values,
-            coming=(new if self._will_write(step_id) else own) if is_open else None,
+            [each for each in values if not (may_convert and self._needs_conversion(step_id, each[0]))],
+            coming=(new if is_new else own) if is_open else None,
             is_open=is_open,
             own=own,
             new=new,
@@ -551,8 +680,36 @@ class RunFit:
         )
         return not (is_same_use and is_same_child and _get_read_step(successor) == _get_read_step(reader))
 
+    def list_later_runs(self) -> Iterator[tuple[str, RunFit]]:
+        """Yield the children and iterations that are yet to get stored values, each after its own step.
+
+        Raises `Misfit` if an iteration cannot start.
+        """
+        for step_id in self._run.remaining:
+            if self._steps[step_id]["run"] == WorkflowTool.CHILD and step_id not in self._run.started:
+                prefix = name_signal(step_id, "")
+                unread = self._run.unread.items()
+                signals = {
+                    name.removeprefix(prefix): each for name, each in unread if name.startswith(prefix)
+                }
+                for child in self._list_future_children(step_id, signals):
+                    if signals or child.run.input is not None:
+                        yield step_id, child
+        if self._run.is_looping:
+            yield from ((self._run.definition["repeat"]["step"], each) for each in self._list_next_runs())
+
     def _check_future_child(self, step_id: str) -> None:
         """Judge the children that a step has yet to start. Those that are open are runs of their own."""
+        for child in self._list_future_children(step_id, {}):
+            child._require_fit(f"the child {child._name}")
+
+    def _require_fit(self, where: str) -> None:
+        for step_id, misfit in self.list_misfits():
+            raise Misfit(misfit.path, f"{misfit.problem} This is in step {step_id!r} of {where}.")
+
+    def _list_future_children(
+        self, step_id: str, signals: Mapping[str, Sequence[StoredResult]]
+    ) -> Iterator[RunFit]:
         step = self._steps[step_id]
         name = step["config"]["workflow"]
         origin = step.get("for_each") or step["config"].get("input") or ""
@@ -563,33 +720,90 @@ class RunFit:
         owner = select_child_code(name, self._own, writer)
         if owner is self._code or name not in owner.workflows:
             return
-        values: list[Any] = [None]
-        if origin:
-            source = self._describe(ELEMENT if "for_each" in step else origin, step_id, None)
-            values = [value for _, value, _ in source.values if isinstance(value, dict)]
-            values += [None] if source.is_open else []
-        definition = owner.workflows[name]
-        for value in values:
-            child = RunData(
-                definition, _CHILD_RELEASE, value, list(definition["jobs"]), parent=(self._run, step_id)
-            )
-            for child_step_id, misfit in RunFit(
-                child, self._code, {**self._releases, _CHILD_RELEASE: owner}
-            ).list_misfits():
-                raise Misfit(
-                    misfit.path, f"{misfit.problem} This is in step {child_step_id!r} of the child {name}."
-                )
+        for given in self._list_child_inputs(step, origin):
+            child = _build_future_run(owner.workflows[name], _CHILD_RELEASE, given)
+            child = replace(child, parent=(self._run, step_id), results=signals)
+            yield RunFit(child, self._code, {**self._releases, _CHILD_RELEASE: owner})
+
+    def _list_child_inputs(self, step: Document, origin: str) -> Iterator[PassedInput | None]:
+        """Yield the stored inputs of a step's children, and None if some are yet to be written."""
+        run = self._run
+        is_typed = bool(step["config"].get("is_typed"))
+        validation = run.validation or InputValidation()
+        by = validation.by
+        if not origin or (origin.startswith(INPUT) and run.input is None):
+            yield None
+            return
+        given = dict(run.input or {})
+        if origin == INPUT:
+            yield PassedInput(given, validation).select(origin, None, is_typed=is_typed)
+            return
+        if key := get_input_key(origin):
+            stored = [(given.get(key), find_field_snapshot(validation.snapshot, key))]
+        else:
+            stored = [
+                (each.value, each.snapshot) for each in run.results.get(origin, ()) if each.is_completed
+            ]
+            by = "worker"
+        is_fan_out = "for_each" in self._steps.get(origin, {})
+        for value, snapshot in stored:
+            parts = [{"element": value, "snapshot": snapshot}]
+            if "for_each" in step and not is_fan_out:
+                parts = describe_elements(value, snapshot) if isinstance(value, list) else []
+            for part in parts:
+                with suppress(InvalidInput):  # Its job fails, whichever code is deployed.
+                    yield PassedInput.from_part(
+                        part["element"], cast("Any", part.get("snapshot")), by, is_typed=is_typed
+                    )
+        if origin in run.remaining and (is_fan_out or not stored):
+            yield None
 
     def _check_next_run(self) -> None:
+        for later in self._list_next_runs():
+            if later.run.release != _NEXT_RELEASE:
+                later._require_fit("the next iteration")
+
+    def _list_next_runs(self) -> Iterator[RunFit]:
+        """Yield the iteration that gets the stored next input, and one for each step's unread signals."""
         if not (definition := self._code.workflows.get(self._name)):
             raise Misfit("", f"The workflow {self._name} no longer exists, so its next run cannot start.")
+        releases = {**self._releases, _NEXT_RELEASE: self._code}
         wanted = declare(definition.get("input_schema"))  # The server starts it, and can call no factory.
-        source = self._describe_step(self._run.definition["repeat"]["step"])
-        for _, value, written in source.values:
-            if value is not None:
-                read_next_input(value, written, self._own_input, wanted)
-        for step_id, value in self._run.unread:
-            read_unread_value(value, step_id, self._steps, self._new_steps)
+        step_id = self._run.definition["repeat"]["step"]
+        for result in self._run.results.get(step_id, ()):
+            if not (result.is_completed and isinstance(plain := _as_plain(result.value), dict)):
+                continue
+            given = PassedInput.from_result(result.value, result.snapshot, is_typed=True)
+            try:
+                values = read_next_input(plain, self._find_writer(step_id, result), self._own_input, wanted)
+                later = _build_future_run(definition, _NEXT_RELEASE, replace(given, values=values))
+            except Misfit:
+                if not self._code.converts(self._name, INPUT):
+                    raise
+                # It keeps the steps that go with this input, and a worker converts that.
+                kept = (self._releases.get(result.release) or Code()).workflows.get(self._name)
+                later = _build_future_run(kept or self._run.definition, result.release, given)
+            yield RunFit(replace(later, input_release=result.release), self._code, releases)
+        for step_id, signals in self._run.unread.items():
+            if SEPARATOR not in step_id:
+                for each in signals:
+                    code = self._releases.get(each.release) or Code()
+                    with suppress(*([Misfit] if self._code.converts(self._name, step_id) else [])):
+                        own = code.workflows.get(self._name, self._run.definition)["jobs"]
+                        read_unread_value(each.value, step_id, own, self._new_steps)
+                later = replace(
+                    _build_future_run(definition, _NEXT_RELEASE, None), results={step_id: signals}
+                )
+                yield RunFit(later, self._code, releases)
+
+
+def _build_future_run(definition: Document, release: str | None, given: PassedInput | None) -> RunData:
+    run = RunData(definition, release, None, list(definition["jobs"]))
+    return (
+        replace(run, input=given.validation.values or given.values, validation=given.validation)
+        if given
+        else run
+    )
 
 
 def select_child_code(workflow: str, parent: Code, writer: Code | None) -> Code:

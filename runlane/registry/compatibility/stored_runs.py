@@ -5,7 +5,7 @@ import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -13,15 +13,17 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.compatibility.step_fit import Code, Document, RunData, StoredResult, get_task_name
-from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
+from runlane.registry.compatibility.value_versions import Output
 from runlane.registry.lifecycle.guards import COMPLETED, PENDING, is_rerun
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.work import large_values
 from runlane.work.task_versions import TaskVersion, parse_task_version
 from runlane_sdk._engine.arguments import INPUT
+from runlane_sdk._engine.input_types import InputValidation
 from runlane_sdk._engine.step_graph import WorkflowTool
 from runlane_sdk._transport.protocol import TaskTypes
 from runlane_sdk._values.large_values import find_references
+from runlane_sdk._values.snapshots import detach_snapshot
 
 _RELEASES: Final = """
 SELECT name, created_at, workflows::text,
@@ -50,8 +52,15 @@ SELECT h.id, h.definition, h.release, coalesce(h.validation -> 'values', h.input
       AND status = '{StepStatus.RUNNING}' AND admitted_at IS NOT NULL AND NOT EXISTS (
         SELECT FROM jobs WHERE run_id = h.id AND step_id = s.step_id AND completed_at IS NULL
           AND status = {PENDING} {AS_LOOKUP})) AS started,
-  (SELECT jsonb_agg(jsonb_build_array(step_id, {without_snapshot_sql("value")})) FROM sent_values
-   WHERE $3 AND chain_id = h.chain_id AND run_id IS NULL) AS unread
+  (SELECT jsonb_agg(jsonb_build_array(step_id, id, value, coalesce(release, h.release)) ORDER BY id)
+   FROM sent_values WHERE $3 AND chain_id = (SELECT coalesce(h.chain_id, h.id)) AND run_id IS NULL) AS unread,
+  CASE WHEN $3 THEN h.validation END AS validation,
+  CASE WHEN $3 AND h.validation ? 'values' THEN h.input END AS given_input,
+  (SELECT jsonb_agg(jsonb_build_array(original, id, value, snapshot, release, is_used) ORDER BY id)
+   FROM conversions
+   WHERE h.added_defaults IS NOT NULL AND run_id = h.id AND
+     (source <> ALL ($4::text[]) OR original ^@ (source || $5) OR original ^@ (source || '//'))
+  ) AS outputs
 FROM unnest($2::uuid[]) AS k (id),
   LATERAL (SELECT * FROM job_histories WHERE workspace_id = $1 AND id = k.id {AS_LOOKUP}) h
 """
@@ -61,7 +70,7 @@ _WITH_RESULTS: Final = f"'{WorkflowTool.TASK}', '{WorkflowTool.CHILD}', '{Workfl
 # A result without a release, such as one that a person has recorded, has the types of its run's release.
 # Under row-level security, no index serves a comparison with `coalesce`, unless that is in a subquery.
 _RESULTS: Final = f"""
-SELECT s.run_id, s.step_id, s.closed_at IS NOT NULL AS has_ended, j.subject_id, j.result AS value,
+SELECT s.run_id, s.step_id, s.closed_at IS NOT NULL AS has_ended, j.subject_id, j.result AS value, j.snapshot,
   j.status = {COMPLETED} AS is_completed, coalesce(j.release, executed.release) AS release, executed.task,
   s.copied_from IS NOT NULL AS is_copied
 FROM unnest($run_ids::uuid[]) AS k (id)
@@ -95,7 +104,8 @@ class FanOuts:
 
 @lru_cache(maxsize=64)
 def _parse_workflows(text: str) -> dict[str, Document]:
-    return {name: each["spec"]["definition"] for name, each in json.loads(text).items()}
+    declared: dict[str, Document] = json.loads(text)
+    return declared
 
 
 class CodeLoader:
@@ -118,7 +128,7 @@ class CodeLoader:
         found = await self._conn.fetch(_RELEASES, self._workspace_id, wanted) if wanted else ()
         for name, created_at, text, rows in found:
             tasks = {task: parse_task_version(types, name, created_at) for task, types in rows}
-            code = Code(_parse_workflows(text), tasks)
+            code = Code.from_declarations(_parse_workflows(text), tasks)
             self.releases[name] = await self._complete(code, name, created_at)
 
     async def _complete(self, code: Code, release: str, created_at: datetime) -> Code:
@@ -140,10 +150,14 @@ class CodeLoader:
         self, run_ids: Sequence[UUID], fan_outs: FanOuts | None = None
     ) -> dict[UUID, RunData]:
         """Return runs with their ancestors, and load the releases that they refer to."""
-        rows = await self._conn.fetch(_RUNS, self._workspace_id, run_ids, fan_outs is None)
+        single = [each for each in fan_outs.single if each not in fan_outs.whole] if fan_outs else []
+        own = f"/{fan_outs.subject_id.int}/" if fan_outs else ""
+        rows = await self._conn.fetch(_RUNS, self._workspace_id, run_ids, fan_outs is None, single, own)
         results = await self._load_results(run_ids, fan_outs)
         writers = (each.release for steps in results.values() for jobs in steps.values() for each in jobs)
-        await self.load_all([*(row["release"] for row in rows), *writers])
+        senders = (release for row in rows for *_, release in row["unread"] or ())
+        converters = (release for row in rows for *_, release, _ in row["outputs"] or ())
+        await self.load_all([*(row["release"] for row in rows), *writers, *senders, *converters])
         parents: Mapping[UUID, RunData] = {}
         if parent_ids := list({row["parent_id"] for row in rows if row["parent_step"]}):
             parents = await self.load_runs(parent_ids, FanOuts((), (), UUID(int=0)))
@@ -157,15 +171,41 @@ class CodeLoader:
             return await large_values.load(self._conn, self._workspace_id, stored) if is_wanted else stored
 
         values = run.input and {key: await load(f"{INPUT}.{key}", each) for key, each in run.input.items()}
-        results = {
-            step_id: [replace(each, value=await load(step_id, each.value)) for each in jobs]
-            for step_id, jobs in run.results.items()
-        }
-        unread = [(step_id, await load(step_id, each)) for step_id, each in run.unread]
+
+        async def load_all[T: (StoredResult, Output)](
+            stored: Mapping[str, Sequence[T]],
+        ) -> dict[str, list[T]]:
+            return {
+                source: [replace(each, value=await load(source, each.value)) for each in values]
+                for source, values in stored.items()
+            }
+
         parent = run.parent
         if parent and sources is None:
             parent = (await self.expand(parent[0]), parent[1])
-        return replace(run, input=values, results=results, unread=unread, parent=parent)
+        run = replace(run, results=await load_all(run.results), unread=await load_all(run.unread))
+        return replace(run, input=values, outputs=await load_all(run.outputs), parent=parent)
+
+    async def expand_snapshots(self, run: RunData) -> RunData:
+        """Load the rest of an expanded run, which only the application's classes can read."""
+        load = partial(large_values.load_snapshot, self._conn, self._workspace_id)
+
+        async def load_all[T: (StoredResult, Output)](
+            stored: Mapping[str, Sequence[T]],
+        ) -> dict[str, list[T]]:
+            return {
+                source: [replace(each, snapshot=await load(each.snapshot)) for each in values]
+                for source, values in stored.items()
+            }
+
+        if validation := run.validation:
+            values = dict(run.input or {}) if validation.values else None
+            validation = InputValidation(
+                by=validation.by, snapshot=await load(validation.snapshot), values=values
+            )
+        given = await large_values.load(self._conn, self._workspace_id, run.given_input)
+        run = replace(run, results=await load_all(run.results), unread=await load_all(run.unread))
+        return replace(run, outputs=await load_all(run.outputs), validation=validation, given_input=given)
 
     async def _load_results(
         self, run_ids: Sequence[UUID], fan_outs: FanOuts | None
@@ -190,13 +230,26 @@ class CodeLoader:
 
 
 def has_large_values(run: RunData) -> bool:
-    results = [each.value for jobs in run.results.values() for each in jobs]
-    stored = [run.input, results, [value for _, value in run.unread]]
+    values: Sequence[Sequence[StoredResult | Output]]
+    values = (*run.results.values(), *run.unread.values(), *run.outputs.values())
+    stored = [run.input, [each.value for several in values for each in several]]
     return any(find_references(stored)) or bool(run.parent and has_large_values(run.parent[0]))
+
+
+def read_signal(value_id: UUID, attached: object, release: str | None) -> StoredResult:
+    """Describe a row of `sent_values` as the result that its step will have."""
+    value, snapshot = detach_snapshot(attached)
+    return StoredResult(value_id, value, release=release, snapshot=snapshot)
 
 
 def _build_run(row: Record, results: Mapping[str, Any], parents: Mapping[UUID, RunData]) -> RunData:
     parent = parents.get(row["parent_id"])
+    unread: dict[str, list[StoredResult]] = {}
+    for step_id, value_id, attached, release in row["unread"] or ():
+        unread.setdefault(step_id, []).append(read_signal(UUID(value_id), attached, release))
+    outputs: dict[str, list[Output]] = {}
+    for name, output_id, *output in row["outputs"] or ():
+        outputs.setdefault(name, []).append(Output(UUID(output_id), *output))
     return RunData(
         row["definition"],
         row["release"],
@@ -206,6 +259,9 @@ def _build_run(row: Record, results: Mapping[str, Any], parents: Mapping[UUID, R
         added_defaults=row["added_defaults"] or {},
         started=row["started"],
         is_looping=row["is_looping"],
-        unread=row["unread"] or (),
+        unread=unread,
+        outputs=outputs,
+        validation=None if row["validation"] is None else InputValidation(**row["validation"]),
+        given_input=row["given_input"],
         parent=(parent, row["parent_step"]) if parent and row["parent_step"] else None,
     )

@@ -97,9 +97,13 @@ class JobCount:
     def describe(self) -> str:
         """Return a phrase such as "2 retries (the tool timed out)"."""
         retries = "retry" if self.count == 1 else "retries"
-        text = f"{self.count:,} {retries if self.outcome == RETRIED else self.outcome}"
-        reason = f"the task raised {self.cause}" if self.cause else _REASONS.get(self.reason)
-        return f"{text} ({reason[0].lower()}{reason[1:]})" if reason else text
+        return f"{self.count:,} {retries if self.outcome == RETRIED else self.outcome}{self.explanation}"
+
+    @property
+    def explanation(self) -> str:
+        """A phrase in parentheses, after a space, or nothing."""
+        reason = f"its function raised {self.cause}" if self.cause else _REASONS.get(self.reason)
+        return f" ({reason[0].lower()}{reason[1:]})" if reason else ""
 
 
 def describe_jobs(step_id: str, counts: Iterable[JobCount]) -> str:
@@ -108,13 +112,31 @@ def describe_jobs(step_id: str, counts: Iterable[JobCount]) -> str:
 
 
 def describe_step(step: Step, counts: Iterable[JobCount]) -> str:
-    """Return a text such as "Step charge (task:charge) completed. Jobs: 1 completed. Duration: 0.04 s."."""
-    text = f"Step {step.step_id} ({step.run}) {step.status}."
-    if jobs := describe_jobs(step.step_id, counts):
-        text += f" Jobs: {jobs}."
+    """Return a text such as "Step ship failed (its function raised KeyError). Attempts: 3."."""
+    own = [item for item in counts if item.step_id == step.step_id]
+    text = f"Step {step.step_id} {step.status}."
+    if step.is_scan:
+        text = f"Step {step.step_id} ({step.run}) {step.status}."
+    if own and (step.is_scan or step.for_each):
+        text += f" {'Jobs' if step.is_scan else 'Elements'}: {describe_jobs(step.step_id, own)}."
+    elif own:
+        if reasons := "".join(item.explanation for item in own if item.outcome == step.status):
+            text = f"{text.removesuffix('.')}{reasons}."
+        if retries := sum(item.count for item in own if item.outcome == RETRIED):
+            text += f" Attempts: {retries + 1:,}."
     if step.duration_s is not None:
         text += f" Duration: {_format_duration(step.duration_s)}."
     return text
+
+
+def describe_compensations(steps: Iterable[Step]) -> str:
+    """Return a text such as " Compensations: refund completed, restock failed.", or "" if none was due."""
+    due = [step for step in steps if step.undoes and step.status is not StepStatus.SKIPPED]
+    outcomes = [
+        f"{step.step_id} {'did not complete' if step.status is StepStatus.CANCELLED else step.status}"
+        for step in due
+    ]
+    return f" Compensations: {', '.join(outcomes)}." if outcomes else ""
 
 
 def _format_duration(seconds: float) -> str:

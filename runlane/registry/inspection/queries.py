@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import BigInteger, Float, case, func, literal_column, select, text
+from sqlalchemy import BigInteger, Float, any_, case, func, literal_column, select, text
 from sqlalchemy.dialects.postgresql import JSONB
 
 from runlane.core import names
@@ -449,7 +449,9 @@ class RunDetails(DescribedRun):
     jobs: dict[JobStatus, int]
     compacted_jobs: int = described("Completed jobs that found nothing new and are no longer listed.")
     steps: list[Step]
-    unread_values: dict[str, int] = described("By step, the values that its chain has not received yet.")
+    unread_values: dict[str, int] = described(
+        "By step, the values that its chain has not received yet. `STEP.NAME` is a step of a child."
+    )
     holds_key: bool = described("Whether it is a failed loop, behind which the signals for its key wait.")
 
 
@@ -579,7 +581,10 @@ def _match_state(filters: RunFilter) -> Iterator[query.Condition]:
     if filters.has_unknown_pivot:
         yield func.cardinality(runs.unknown_pivots) > literal_column("0")  # Matches `job_histories_unknown`.
     if filters.has_unread:
-        yield runs.chain_id.in_(select(sent_values.c.chain_id).filter_by(run_id=None))
+        queues = func.array(
+            select(sent_values.c.chain_id).filter_by(run_id=None).distinct().scalar_subquery()
+        )
+        yield (runs.chain_id == any_(queues)) | (runs.id == any_(queues))
         yield runs.closed_at.is_not(None) & runs.next_id.is_(None) & runs.successor_id.is_(None)
     if filters.was_rerun is not None:
         yield runs.successor_id.is_not(None) if filters.was_rerun else runs.successor_id.is_(None)
@@ -655,12 +660,13 @@ async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, cache: Job
     )
     states = await load_run_states(conn, workspace_id, [run_id], has_all_jobs=True)
     state = states.get(run_id, RunState(run.status, ()))
+    may_have_unread = run.chain_id or any(step.tool_id == WorkflowTool.CHILD for step in state.steps)
     return RunDetails(
         **get_values(add_description(run, state)),
         jobs=counts.by_status(),
         compacted_jobs=await query.fetch_value(conn, compacted) or 0,
         steps=await _list_steps(conn, workspace_id, run_id, counts, state),
-        unread_values=await count_unread(conn, workspace_id, run_id) if run.chain_id else {},
+        unread_values=await count_unread(conn, workspace_id, run_id) if may_have_unread else {},
         holds_key=bool(run.chain_id) and await holds_key(conn, workspace_id, run_id),
         targets=target_ids,
         target_values=await query.fetch_values(conn, values.order_by(targets.c.id)) if target_ids else [],
@@ -784,7 +790,7 @@ SELECT EXISTS (
   SELECT FROM large_value_holders v, job_histories h
   WHERE v.workspace_id = $1 AND v.digest = $3 AND h.workspace_id = $1 AND h.id = $2
     AND (v.holder_id = h.id
-         OR EXISTS (SELECT FROM sent_values WHERE id = v.holder_id AND chain_id = h.chain_id)))
+         OR EXISTS (SELECT FROM sent_values WHERE id = v.holder_id AND chain_id IN (h.chain_id, h.id))))
 """
 
 

@@ -309,7 +309,7 @@ async def retry_now(conn: Connection, ref: StepIdentity, audit: AuditContext) ->
     step = await lock_step(conn, await lock_run(conn, ref.workspace_id, ref.run_id), ref.step_id)
     item_ids = await query.fetch_values(conn, _END_BACKOFFS, **get_values(ref))
     if not (count := await end_backoffs(conn, ref.workspace_id, item_ids)):
-        detail = f"No task of step '{ref.step_id}' waits for its next attempt. {_suggest(ref.run_id, step)}"
+        detail = f"Step '{ref.step_id}' is not waiting for another attempt. {_suggest(ref.run_id, step)}"
         raise Conflict(detail, code="step.not_retrying")
     entry = AuditEntry(
         AuditAction.STEP_RETRY, ref.workspace_id, ref.subject, run_id=ref.run_id, step_id=ref.step_id

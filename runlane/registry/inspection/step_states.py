@@ -19,6 +19,7 @@ from runlane.registry.lifecycle.run_links import find_unsettled_children
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.status_text import JobState, RunState, StepState
 from runlane.registry.policies.pauses import is_paused_sql
+from runlane.registry.runs.sent_values import OWN_STEP
 from runlane.work.kinds import AnyKind
 from runlane.work.model import AttemptOutcome
 from runlane.work.queries import WaitExplanation, explain_waits
@@ -56,10 +57,10 @@ SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.sett
   h.status AS run_status, h.owed_undos, h.failure, h.successor_id, h.blocked_reasons,
   h.held_undos, h.unknown_pivots, h.stop_request ->> 'outcome' AS cancellation, h.next_id, s.unless,
   (h.stop_request -> 'stops_chain' = 'true') IS TRUE AS is_chain_cancelled,
-  CASE WHEN h.closed_at IS NOT NULL AND h.chain_id IS NOT NULL
+  CASE WHEN h.closed_at IS NOT NULL AND (h.chain_id IS NOT NULL OR s.tool_id = '{WorkflowTool.CHILD}')
       AND h.next_id IS NULL AND h.successor_id IS NULL
     THEN (SELECT count(*) FROM sent_values
-          WHERE chain_id = h.chain_id AND step_id = s.step_id AND run_id IS NULL)
+          WHERE chain_id = (SELECT coalesce(h.chain_id, h.id)) AND {OWN_STEP} = s.step_id AND run_id IS NULL)
     ELSE 0 END AS unread,
   ARRAY(SELECT needs FROM run_needs n WHERE (n.run_id, n.step_id) = (s.run_id, s.step_id)) AS needs,
   s.status = '{StepStatus.RUNNING}'
@@ -212,7 +213,9 @@ def _build_step(row: Record, job: JobState | None) -> StepState:
         has_late_success=row["has_late_success"],
         has_value=row["has_value"],
         unread=row["unread"],
-        turn=next((each.text for each in reasons if each.code is BlockCode.TURN), None),
+        turn=next(
+            (each.text for each in reasons if each.code in (BlockCode.TURN, BlockCode.OWED_UNDO)), None
+        ),
         total=total,
         counts=counts,
         due_at=row["due_at"],

@@ -26,7 +26,8 @@ from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 class Wait(StrEnum):
     """What a step of an open run waits for. With parallel steps or a fan-out, a run can wait for several.
 
-    `value` is that of a `receive` step, `resume` ends a pause, and `repair` is that of a blocking problem.
+    `value`, or `signal`, is that of a `receive` step, `resume` ends a pause, and `repair` is
+    that of a blocking problem.
     """
 
     APPROVAL = "approval"
@@ -36,6 +37,10 @@ class Wait(StrEnum):
     WORKER = "worker"
     RESUME = "resume"
     REPAIR = "repair"
+
+    @classmethod
+    def _missing_(cls, value: object) -> Wait | None:
+        return cls.VALUE if value == "signal" else None
 
 
 _TOOLSET: Final = "(SELECT toolset FROM tools WHERE id = s.tool_id)"

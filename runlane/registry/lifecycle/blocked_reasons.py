@@ -29,7 +29,8 @@ class BlockCode(StrEnum):
     FAIR_SHARE = "fair_share"
     LIMIT = "limit"  # its next child would exceed the workspace's limit on open scans
     NEXT_RUN = "next_run"  # the next run of its chain cannot start with the current version of the workflow
-    TURN = "turn"  # its workflow's `concurrency`, or the run that has the key of its next child
+    TURN = "turn"  # its workflow's `concurrency`, or the run that has its key or that of its next child
+    OWED_UNDO = "owed_undo"  # it replaces a run that has ended with a pending compensation
     OTHER = "other"  # an upgrade found only its text
 
 

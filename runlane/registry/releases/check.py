@@ -8,7 +8,7 @@ Source: `docs/guides/workflows/deploy.md`, "Check before you deploy".
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -22,6 +22,7 @@ from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP
+from runlane.registry.compatibility.step_checks import describe_run, needs_values
 from runlane.registry.compatibility.step_fit import Code, RunData, RunFit, get_task_name
 from runlane.registry.compatibility.stored_runs import CodeLoader, has_large_values
 from runlane.registry.releases import stored
@@ -38,6 +39,7 @@ from runlane_sdk._engine.rerun_plans import update_undos
 from runlane_sdk._engine.step_graph import WorkflowTool
 from runlane_sdk._transport.protocol import TaskTypes, WorkflowSpec
 from runlane_sdk.kinds import KindSpec
+from runlane_sdk.steps import RunToCheck
 
 MAX_LISTED: Final = 10_000
 _BATCH_SIZE: Final = 100
@@ -73,6 +75,9 @@ WHERE release IN (SELECT name FROM workspace_releases WHERE workspace_id = $1 AN
   OR EXISTS (SELECT FROM run_steps WHERE run_id = h.id AND task = ANY ($3::text[]) {AS_LOOKUP})
 ORDER BY id
 """
+_ENDED: Final = (
+    "SELECT id FROM job_histories WHERE workspace_id = $1 AND id = ANY ($2) AND closed_at IS NOT NULL"
+)
 _BUSY_WORKSPACES: Final = f"""
 SELECT id FROM unnest($1::uuid[]) AS s (id)
 WHERE EXISTS (SELECT FROM job_histories WHERE workspace_id = s.id AND closed_at IS NULL)
@@ -117,6 +122,10 @@ class ReleaseCheck:
     unchecked: list[str] = described(
         "Workflows and tasks with unfinished work that belong to other modules of the application."
     )
+    to_read: list[UUID] = described(
+        "For code that is not deployed, the runs with values whose types may have changed. Only the "
+        "application can tell whether it reads those. `runlane workflow check` has it do so."
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +147,7 @@ class Findings:
     total: int = 0
     stranded: list[Stranded] = field(default_factory=list)
     unchecked: set[str] = field(default_factory=set)
+    to_read: list[UUID] = field(default_factory=list)
     needs: dict[str, int] = field(default_factory=dict)
     """By each of the other releases that were judged, the stranded runs and calls that it can execute."""
 
@@ -147,7 +157,9 @@ class Findings:
             self.stranded.append(stranded)
 
     def to_check(self) -> ReleaseCheck:
-        return ReleaseCheck(self.runs, self.tasks, self.total, self.stranded, sorted(self.unchecked))
+        return ReleaseCheck(
+            self.runs, self.tasks, self.total, self.stranded, sorted(self.unchecked), self.to_read
+        )
 
 
 async def check_candidate(conn: Connection, workspace_id: UUID, candidate: Candidate) -> ReleaseCheck:
@@ -157,6 +169,32 @@ async def check_candidate(conn: Connection, workspace_id: UUID, candidate: Candi
         Conflict: `release.other_application` if its workflows or tasks belong to an application with another
             name. The check would otherwise find nothing, and pass.
     """
+    release, code = await _load_candidate(conn, workspace_id, candidate)
+    with _refusing_bad_description():
+        return (
+            await _Check(CodeLoader(conn, workspace_id), workspace_id, release, code, ()).run(conn)
+        ).to_check()
+
+
+async def describe_values(
+    conn: Connection, workspace_id: UUID, candidate: Candidate, run_ids: Sequence[UUID]
+) -> list[RunToCheck]:
+    """Return what the code has to read of some runs in `ReleaseCheck.to_read`. Errors are the check's."""
+    _, code = await _load_candidate(conn, workspace_id, candidate)
+    loader = CodeLoader(conn, workspace_id)
+    ended = set(await query.fetch_values(conn, _ENDED, workspace_id, run_ids))
+    found: list[RunToCheck] = []
+    for run_id, stored_run in (await loader.load_runs(run_ids)).items():
+        run = await loader.expand_snapshots(await loader.expand(stored_run))
+        run = _correct_undos(run, code) if run_id in ended else run
+        with _refusing_bad_description():
+            found += await run_in_thread(
+                workspace_id, partial(list, describe_run(run_id, run, code, loader.releases))
+            )
+    return found
+
+
+async def _load_candidate(conn: Connection, workspace_id: UUID, candidate: Candidate) -> tuple[Release, Code]:
     application = candidate.application
     loaded = {
         spec.definition["name"]: declare(application, candidate.modules, spec) for spec in candidate.workflows
@@ -172,14 +210,14 @@ async def check_candidate(conn: Connection, workspace_id: UUID, candidate: Candi
     require_accepted(candidate.workflows, loaded, saved)
     release = Release(workspace_id, "", application, "", [], saved).including(candidate.modules, loaded)
     now = datetime.now(UTC)
-    code = Code(
-        {name: each["spec"]["definition"] for name, each in release.workflows.items()},
-        {name: TaskVersion(types, "", now) for name, types in candidate.tasks.items()},
-    )
+    tasks = {name: TaskVersion(types, "", now) for name, types in candidate.tasks.items()}
+    return release, Code.from_declarations(release.workflows, tasks)
+
+
+@contextmanager
+def _refusing_bad_description() -> Iterator[None]:
     try:
-        return (
-            await _Check(CodeLoader(conn, workspace_id), workspace_id, release, code, ()).run(conn)
-        ).to_check()
+        yield
     except (TypeError, LookupError, AttributeError, ValueError, RecursionError) as error:
         detail = (
             f"The description of the code is not valid ({type(error).__name__}). Let `runlane workflow "
@@ -270,6 +308,8 @@ class _Check:
                 findings.add(
                     Stranded(run_id, None, name, step_id, misfit.path or None, str(misfit), run.release)
                 )
+            if not self._release.name and needs_values(run, self._code, self._loader.releases):
+                findings.to_read.append(run_id)
             for other, code in self._others.items() if misfits else ():
                 unfit = {step_id for step_id, _ in self._list_misfits(run, code)}
                 findings.needs[other] += any(step_id not in unfit for step_id, _ in misfits)

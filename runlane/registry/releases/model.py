@@ -25,6 +25,8 @@ class Declaration(TypedDict):
     spec: dict[str, Any]
     """The fields of a `WorkflowSpec`."""
     digest: str
+    digests: NotRequired[dict[str, str]]
+    """Those of its `WorkflowSpec`. They depend on pydantic's version, so they do not identify a release."""
     is_unnamed: NotRequired[bool]
     """Set if the application's name only derives from its directory."""
 
@@ -32,9 +34,13 @@ class Declaration(TypedDict):
 def declare(
     application: str, modules: Sequence[str], spec: WorkflowSpec, *, is_unnamed: bool = False
 ) -> Declaration:
-    fields = {name: value for name, value in spec if name != "refusals"}
+    fields = {name: value for name, value in spec if name not in ("refusals", "digests")}
+    if not spec.conversions:
+        del fields["conversions"]
     digest = hashlib.sha256(encode_canonical([application, fields]).encode()).hexdigest()[:32]
     declaration = Declaration(application=application, modules=sorted(modules), spec=fields, digest=digest)
+    if spec.digests:
+        declaration["digests"] = spec.digests
     return {**declaration, "is_unnamed": True} if is_unnamed else declaration
 
 

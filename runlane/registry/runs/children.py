@@ -36,7 +36,7 @@ from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.limits import TOO_MANY_OPEN
 from runlane.registry.lifecycle.run_links import IS_LAST
 from runlane.registry.lifecycle.states import JobStatus
-from runlane.registry.runs import cancel, child_keys, input_validation, rerun, start
+from runlane.registry.runs import cancel, child_keys, child_signals, input_validation, rerun, start
 from runlane.registry.runs.lookups import LockedRun, find_writer, load_input, lock_run, read_result
 from runlane.registry.runs.start import KeyTaken, RunLinks
 from runlane.work import large_values
@@ -238,6 +238,8 @@ class _Starter:
             await child_keys.check_queued_child(conn, self._parent, child_id)
             await conn.execute(_LINK, job["id"], child_id, None)
             await start_jobs(conn, [job["id"]])
+        if not self._step.for_each:
+            await child_signals.deliver(conn, self._parent, self._step.step_id)
         return bool(child_id)
 
     async def _find_child(

@@ -21,7 +21,7 @@ from runlane.registry.definitions.service import read_definition
 from runlane.registry.lifecycle import run_links
 from runlane.registry.lifecycle.blocked_reasons import BlockCode, BlockedReason
 from runlane.registry.runs import service
-from runlane.registry.runs.lookups import LockedRun, lock_run
+from runlane.registry.runs.lookups import LockedRun, load_input, lock_run
 from runlane.registry.scan_jobs import run_hooks
 from runlane.work import large_values
 from runlane_sdk._engine.linked_runs import AWAITING_KEY, describe_turn, has_turn
@@ -89,7 +89,8 @@ WITH {_STOPPING}
 SELECT {_TURN_COLUMNS}
 FROM (
   SELECT DISTINCT ON (workspace_id, coalesce(concurrency_key, id::text)) id FROM job_histories
-  WHERE is_queued AND closed_at IS NULL ORDER BY workspace_id, coalesce(concurrency_key, id::text), id) oldest
+  WHERE is_queued AND closed_at IS NULL AND key_wait IS NULL
+  ORDER BY workspace_id, coalesce(concurrency_key, id::text), id) oldest
 JOIN job_histories h USING (id), LATERAL (SELECT {CURRENT_DEFINITION}) AS version (current)
 WHERE h.nudged_at IS NULL AND h.owner IS NOT NULL
 """
@@ -193,6 +194,13 @@ async def _regroup(conn: Connection, run: LockedRun) -> None:
         values = await large_values.load(conn, run.workspace_id, stored)
         if key := definition.build_concurrency_key(values):  # The limit may just have been dropped.
             await conn.execute(_REGROUP, run_id, key, per)
+
+
+async def join_queue(conn: Connection, run: LockedRun) -> None:
+    """Subject a locked, queued run to its workflow's `concurrency`, if that has one."""
+    definition = await read_definition(conn, run.workspace_id, await conn.fetchval(_READ_CURRENT, run.id))
+    if definition.concurrency and (key := definition.build_concurrency_key(await load_input(conn, run))):
+        await conn.execute(_REGROUP, run.id, key, definition.per or "")
 
 
 async def follow_validation(conn: Connection, workspace_id: UUID, run_id: UUID) -> bool:

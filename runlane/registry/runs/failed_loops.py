@@ -33,7 +33,7 @@ from runlane_sdk._engine.unread_values import describe_unread
 _LATEST_LOOP: Final = """
 SELECT id, chain_id, status, name FROM (
   SELECT id, chain_id, status, definition ->> 'name' AS name, parent_id, is_given_up FROM job_histories
-  WHERE workspace_id = $1 AND key = $2 ORDER BY created_at DESC, id DESC LIMIT 1) latest
+  WHERE workspace_id = $1 AND key = $2 AND key_wait IS NULL ORDER BY created_at DESC, id DESC LIMIT 1) latest
 WHERE chain_id IS NOT NULL AND parent_id IS NULL AND NOT is_given_up
 """
 _MAY_HOLD: Final = """

@@ -32,8 +32,9 @@ from runlane.registry.runs.run_states import load_steps
 from runlane.work import large_values
 from runlane.work.declared_types import Misfit, Reader
 from runlane.work.large_values import Holder
-from runlane_sdk._engine.arguments import get_input_key
-from runlane_sdk._engine.handovers import NO_FIT, PastWork, plan_handover
+from runlane_sdk._engine.arguments import INPUT, get_input_key
+from runlane_sdk._engine.handovers import NO_FIT, PastWork, list_discarded, plan_handover
+from runlane_sdk._engine.rerun_plans import RerunPlan
 from runlane_sdk._engine.reruns import EndedRun, Rerun, RerunRequest, decide_handover
 from runlane_sdk._engine.run_state import StopRequest
 from runlane_sdk._engine.step_graph import Step, WorkflowTool, list_undone
@@ -110,9 +111,7 @@ async def prepare(
     definition, past = await _load_target(conn, run, target.definition)
     with raising_refused():
         rerun = decide_handover(ended, definition, past, request)
-    moved = await _fit_values(
-        conn, run, ended.steps, replace(target, definition=definition), rerun.plan.repeated
-    )
+    moved = await _fit_values(conn, run, ended.steps, replace(target, definition=definition), rerun.plan)
     await _check_children(conn, run, target.release)
     return Handover(moved, await read_definition(conn, run.workspace_id, moved.definition), rerun)
 
@@ -138,9 +137,7 @@ async def _check_children(conn: Connection, parent: LockedRun, release: str | No
             definition, past = await _load_target(conn, child, target)
             with raising_refused():
                 plan, _ = plan_handover(steps, definition, past)
-            await _fit_values(
-                conn, child, steps, ResolvedDefinition(definition, release=release), plan.repeated
-            )
+            await _fit_values(conn, child, steps, ResolvedDefinition(definition, release=release), plan)
         except Conflict as error:
             raise Conflict(
                 f"Its child '{child_id}' cannot be moved. {error.detail}", code=error.code
@@ -149,27 +146,36 @@ async def _check_children(conn: Connection, parent: LockedRun, release: str | No
 
 
 async def _fit_values(
-    conn: Connection, run: LockedRun, steps: Sequence[Step], target: ResolvedDefinition, repeated: set[str]
+    conn: Connection, run: LockedRun, steps: Sequence[Step], target: ResolvedDefinition, plan: RerunPlan
 ) -> LockedRun:
     """Return the run with the target's definition, or raise `run.no_fit` if its values do not fit that."""
+    repeated = plan.repeated
     loader = CodeLoader(conn, run.workspace_id)
     stored = await loader.expand((await loader.load_runs([run.id]))[run.id])
     run = replace(run, input=await load_input(conn, run))
     code = await loader.load(target.release)
     document = _keep_options(target.definition.as_json(), run.definition, repeated)
-    undone = list_undone(steps)
+    discarded = list_undone(steps) | list_discarded(steps, plan)
     results = {
-        key: each for key, each in stored.results.items() if key in document["jobs"] and key not in undone
+        key: each for key, each in stored.results.items() if key in document["jobs"] and key not in discarded
     }
     added = {key: each for key, each in stored.added_defaults.items() if key not in repeated}
     standing = {
         key: [job for job in jobs if job.is_completed or key not in repeated] for key, jobs in results.items()
     }
-    where = "The run's input"
+    where = _INPUT
     try:
         values = _fit_input(run, stored, document, [key for key in standing if standing[key]])
         remaining = [key for key in document["jobs"] if key in repeated]
-        data = RunData(document, target.release, values, remaining, standing, added_defaults=added)
+        data = RunData(
+            document,
+            target.release,
+            values,
+            remaining,
+            standing,
+            added_defaults=added,
+            outputs=stored.outputs,
+        )
         fit = RunFit(data, code, loader.releases)
         for step_id in standing:
             where = f"The result of step '{step_id}'"
@@ -178,9 +184,11 @@ async def _fit_values(
             where = f"Step '{step_id}'"
             raise misfit
         if run.chain_id:
-            await sent_values.fit_unread(conn, run, target.definition)
+            await sent_values.fit_unread(conn, run, target.definition, target.release)
     except Misfit as misfit:
         detail = f"{where} does not fit the release {target.release}. {misfit} {_REMEDY}"
+        if where == _INPUT and code.converts(document["name"], INPUT):
+            detail = f"{where} needs a conversion, so the run cannot move. {_KEEP_STEPS}"
         raise Conflict(detail, code=NO_FIT) from None
     except Invalid as error:
         raise Conflict(f"{error.detail} {_REMEDY}", code=NO_FIT) from None
@@ -202,7 +210,11 @@ async def _store_input(conn: Connection, run: LockedRun, values: dict[str, objec
     return stored
 
 
-_REMEDY: Final = "Deploy code that can read it, or go on with a worker of the run's own release."
+_INPUT: Final = "The run's input"
+_KEEP_STEPS: Final = (
+    "The current release can execute its own steps. If it has failed, rerun it with `--failed`."
+)
+_REMEDY: Final = "Deploy code that can read or convert it, or go on with a worker of the run's own release."
 
 
 def _fit_input(

@@ -10,7 +10,10 @@ from pydantic_core import to_json
 
 from runlane.core.errors import Forbidden, Invalid
 from runlane.core.offload import run_in_thread
+from runlane.core.read_models import described, read_model
+from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.crud import require_found
 from runlane.work import large_values
 from runlane.work.large_values import Holder
 from runlane.work.model import keep_floats
@@ -31,6 +34,30 @@ UPDATE job_histories rerun SET validation = CASE WHEN $3 OR original.validation 
   THEN original.validation ELSE original.validation - ARRAY['by', 'values'] END
 FROM job_histories original WHERE rerun.workspace_id = $1 AND rerun.id = $2 AND original.id = rerun.rerun_of
 """
+
+
+# The snapshot of what a worker has validated can have private attributes.
+_INPUT: Final = """
+SELECT coalesce(validation -> 'values', input) AS input, validation ->> 'by' IS NOT NULL AS is_validated,
+  CASE WHEN validation -> 'values' IS NULL THEN validation ->> 'snapshot' END AS snapshot
+FROM job_histories WHERE workspace_id = $1 AND id = $2
+"""
+
+
+@read_model
+class RunInput:
+    """A run's input."""
+
+    input: dict[str, object]
+    is_validated: bool = described("Whether the validators of its class have already run.")
+    snapshot: str | None = described("The Python types that the JSON does not show.")
+
+
+async def get_input(conn: Connection, workspace_id: UUID, run_id: UUID) -> RunInput:
+    """Raises `run.not_found`."""
+    return require_found(
+        await query.fetch_optional(conn, _INPUT, RunInput, workspace_id, run_id), "run", run_id
+    )
 
 
 def accept_snapshot(snapshot: str | None, *, is_validated: bool, may_enqueue: bool) -> InputValidation:

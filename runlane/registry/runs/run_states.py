@@ -91,7 +91,10 @@ _LOAD: Final = f"""
 SELECT h.*, s.* FROM {RUN_KEYS}
 CROSS JOIN LATERAL (
 SELECT h.id AS run_id, h.workspace_id, h.kind, h.status AS run_status, h.parent_id, h.chain_id,
-  h.is_queued, h.blocked_reasons,
+  h.is_queued, h.key_wait, h.blocked_reasons,
+  h.added_defaults IS NOT NULL AND EXISTS (
+    SELECT FROM conversions WHERE run_id = h.id AND cardinality(outdated_approvals) > 0 {AS_LOOKUP}
+  ) AS has_outdated_approvals,
   extract(epoch FROM h.expires_at - clock_timestamp())::float8 AS seconds_left,
   h.failure IS NOT NULL AS has_timed_out, h.stop_request,
   {is_paused_sql("h.workspace_id", "h.id", f"'{WORKFLOW_TOOLSET}'")} AS is_paused,

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The queue of values that have been sent to a `receive` step of a chain.
+"""The queue of values that have been sent to a `receive` step of a chain, or to a child that has not started.
 
 A value leaves the queue in the transaction that completes the step with it. If the chain ends first,
 the value's undo takes it over, or a person discards it. Until then it is listed as unread. All changes
@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import func, literal_column, select
+from sqlalchemy import func, literal_column, select, text
 from sqlalchemy.dialects.postgresql import JSONB
 
 from runlane.bridge.bus import outbox
@@ -29,9 +29,11 @@ from runlane.db import query
 from runlane.db.connection import Connection, encode_json
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import job_histories, sent_values
+from runlane.registry.compatibility.adaptations import mark_as_mixed
 from runlane.registry.compatibility.step_fit import read_unread_value
+from runlane.registry.compatibility.stored_runs import CodeLoader
 from runlane.registry.definitions.model import Definition
-from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
+from runlane.registry.jobs.workflow_jobs import advance_control_job, without_snapshot_sql
 from runlane.registry.runs import message_seeds
 from runlane.registry.runs.lookups import LockedRun
 from runlane.registry.runs.message_seeds import MessageName
@@ -40,13 +42,18 @@ from runlane.work.declared_types import Misfit
 from runlane.work.large_values import Holder
 from runlane.work.model import keep_floats
 from runlane_sdk._engine.advancement import ValueUndo
+from runlane_sdk._engine.child_signals import SEPARATOR
 from runlane_sdk._engine.job_specs import derive_seed
 from runlane_sdk._engine.linked_runs import MAX_UNREAD_VALUES, describe_full_queue, describe_other_value
-from runlane_sdk._engine.step_graph import Step
+from runlane_sdk._engine.step_graph import Step, WorkflowTool
 from runlane_sdk._engine.unread_values import describe_unread
 from runlane_sdk._values.json_schemas import list_schema_errors
 from runlane_sdk._values.large_values import Splitter
 from runlane_sdk._values.untyped import as_plain_json, wrap
+
+OWN_STEP: Final = f"split_part(step_id, '{SEPARATOR}', 1)"
+"""SQL for the step that a row waits for: a `receive` step, or the step whose child has that."""
+IS_FOR_CHILD: Final = f"step_id <> {OWN_STEP}"
 
 _ORDERS: Final[Orders] = {"created_at": (sent_values.c.id,)}
 _VALUE: Final = literal_column(without_snapshot_sql("sent_values.value"), JSONB)
@@ -63,25 +70,32 @@ VALUES ($1, $2, $3, $4, $5::text::jsonb, $6, $7, $8::text::jsonb, $9, $10, clock
 _GIVE_TO_UNDO: Final = """
 UPDATE sent_values SET run_id = $1, undo_id = $3, start_request = NULL
 WHERE chain_id = $2 AND step_id = $4 AND run_id IS NULL AND NOT ($5 AND start_request IS NOT NULL)
+RETURNING workspace_id, release
 """
-_DISCARD: Final = """
+_PASS_TO_RERUN: Final = f"""
+UPDATE sent_values SET chain_id = $2
+WHERE {IS_FOR_CHILD} AND (workspace_id, chain_id) = (
+  SELECT workspace_id, id FROM job_histories WHERE id = $1 AND chain_id IS NULL)
+"""
+_DISCARD: Final = f"""
 UPDATE sent_values SET run_id = $1, is_discarded = true, start_request = NULL
-WHERE chain_id = $2 AND step_id = $3 AND run_id IS NULL
+WHERE chain_id = $2 AND {OWN_STEP} = $3 AND run_id IS NULL
 """
 _COUNT_UNDONE: Final = """
 SELECT step_id, undo_id, count(*) FROM sent_values WHERE run_id = $1 AND undo_id IS NOT NULL GROUP BY 1, 2
 """
-_REPLACE: Final = "UPDATE sent_values SET value = $2::text::jsonb WHERE id = $1"
+_REPLACE: Final = "UPDATE sent_values SET value = $2::text::jsonb, release = NULL WHERE id = $1"
+_NOTE_RELEASE: Final = "UPDATE sent_values SET release = $2 WHERE id = $1 AND release IS NULL"
 _TAKE: Final = """
 WITH taken AS (
   UPDATE sent_values SET run_id = $1, start_request = NULL
   WHERE id = (SELECT id FROM sent_values WHERE chain_id = $3 AND step_id = $2 AND run_id IS NULL
               ORDER BY id LIMIT 1)
     AND (SELECT received IS NULL FROM run_steps WHERE run_id = $1 AND step_id = $2)
-  RETURNING value, key_seed, key
+  RETURNING value, key_seed, key, release
 )
 UPDATE run_steps SET received = taken.value FROM taken WHERE run_id = $1 AND step_id = $2
-RETURNING taken.key_seed, taken.key
+RETURNING workspace_id, taken.key_seed, taken.key, taken.release
 """
 # Of the values that a step has taken in a run and its reruns, only the last one has not been compensated.
 _PUT_BACK: Final = """
@@ -123,37 +137,38 @@ class Message:
 
 
 def _is_unread(workspace_id: UUID, run_id: UUID) -> query.Condition:
-    chain_id = select(job_histories.c.chain_id).filter_by(workspace_id=workspace_id, id=run_id)
+    queue_id = func.coalesce(job_histories.c.chain_id, job_histories.c.id)
+    chain_id = select(queue_id).select_from(job_histories).filter_by(workspace_id=workspace_id, id=run_id)
     is_in_chain = sent_values.c.chain_id == chain_id.scalar_subquery()
     return (sent_values.c.workspace_id == workspace_id) & is_in_chain & sent_values.c.run_id.is_(None)
 
 
-async def has_key(conn: Connection, run: LockedRun, step_id: str, key: str, text: str) -> bool:
+async def has_key(conn: Connection, run: LockedRun, step_id: str, key: str, value: str) -> bool:
     """Return whether this message was sent before, or raise `step.received` if its key had another value."""
-    is_same = await conn.fetchval(_IS_SAME, run.workspace_id, run.chain_id, step_id, key, text)
+    is_same = await conn.fetchval(_IS_SAME, run.workspace_id, run.queue_id, step_id, key, value)
     if is_same is False:
         raise Conflict(describe_other_value(step_id, key), code="step.received")
     return bool(is_same)
 
 
-async def add(conn: Connection, run: LockedRun, message: Message) -> UUID:
-    """Queue a value and return its ID, or raise `step.queue_full`.
-
-    If the run does not repeat, only record the value as received.
-    """
-    if (await count_unread(conn, run.workspace_id, run.id)).get(message.step_id, 0) >= MAX_UNREAD_VALUES:
+async def add(conn: Connection, run: LockedRun, message: Message, *, is_taken: bool) -> UUID:
+    """Queue a value and return its ID, or raise `step.queue_full`. One that `is_taken` is only recorded."""
+    if (
+        not is_taken
+        and (await count_unread(conn, run.workspace_id, run.id)).get(message.step_id, 0) >= MAX_UNREAD_VALUES
+    ):
         raise Conflict(describe_full_queue(message.step_id), code="step.queue_full")
     message_id: UUID = await conn.fetchval(
         _INSERT,
         run.workspace_id,
-        run.chain_id or run.id,
+        run.queue_id,
         message.step_id,
         message.key,
         message.text,
         message.sender,
         run.key,
         message.start_request,
-        None if run.chain_id else run.id,
+        run.id if is_taken else None,
         await message_seeds.accept(conn, MessageName.for_run(run, message.step_id, message.key)),
     )
     return message_id
@@ -161,20 +176,28 @@ async def add(conn: Connection, run: LockedRun, message: Message) -> UUID:
 
 async def pass_to_undo(conn: Connection, run_id: UUID, chain_id: UUID, undo: ValueUndo) -> None:
     """Take unread values out of the queue, for an undo that is starting."""
-    await conn.execute(_GIVE_TO_UNDO, run_id, chain_id, undo.undo_id, undo.step_id, undo.spares_restarts)
+    rows = await conn.fetch(_GIVE_TO_UNDO, run_id, chain_id, undo.undo_id, undo.step_id, undo.spares_restarts)
+    if any(row["release"] for row in rows):
+        await mark_as_mixed(conn, rows[0]["workspace_id"], run_id)
+
+
+async def pass_to_rerun(conn: Connection, run_id: UUID, rerun_id: UUID) -> None:
+    """Give a rerun the signals for the children of its original. The runs of a chain share theirs anyway."""
+    await conn.execute(_PASS_TO_RERUN, run_id, rerun_id)
 
 
 async def discard(conn: Connection, run: LockedRun, step_id: str) -> int:
-    """Take a step's unread values out of the queue of an ended chain, and return their number."""
-    return await query.execute(conn, _DISCARD, run.id, run.chain_id, step_id)
+    """Take a step's unread values out of the queue of an ended run, and return their number."""
+    return await query.execute(conn, _DISCARD, run.id, run.queue_id, step_id)
 
 
 async def report_unread(conn: Connection, run: LockedRun, refusal: str | None = None) -> None:
-    """Raise an alert if the last run of a chain has ended without reading all values.
+    """Raise an alert if a parent, or the last run of a chain, has ended with unread values.
 
     `refusal` says why no new chain could start for them.
     """
-    if not run.chain_id:
+    steps: Any = run.definition.get("jobs", {})
+    if not (run.chain_id or any(step["run"] == WorkflowTool.CHILD for step in steps.values())):
         return
     reasons = [
         f"Unread signals for step {step_id} were passed to its compensation {undo_id}: {count:,}."
@@ -189,7 +212,7 @@ async def report_unread(conn: Connection, run: LockedRun, refusal: str | None = 
 
 
 async def alert(conn: Connection, run: LockedRun, reason: str, ordinal: str) -> None:
-    """Publish `workflow.run.held`, which tells a person that a loop needs a decision."""
+    """Publish `workflow.run.held`, which tells a person that a run needs a decision."""
     event = envelope(
         EVENT_CATALOG.workflow.run.held,
         RunPayload(run_id=run.id, name=run.name, kind=run.kind, reason=reason),
@@ -206,6 +229,9 @@ async def take(conn: Connection, run_id: UUID, step_id: str, chain_id: UUID, ste
     if taken := await conn.fetchrow(_TAKE, run_id, step_id, chain_id):
         seed = derive_seed(taken["key_seed"], step_id, taken["key"])
         await message_seeds.reseed_steps(conn, run_id, steps, step_id, seed)
+        if taken["release"]:  # A worker may have to convert it.
+            await mark_as_mixed(conn, taken["workspace_id"], run_id)
+            await advance_control_job(conn, run_id, step_id, taken["release"])
 
 
 async def put_back(conn: Connection, run: LockedRun, step_ids: Sequence[str]) -> None:
@@ -235,18 +261,20 @@ async def list_unread(
     )
 
 
-async def fit_unread(conn: Connection, run: LockedRun, definition: Definition) -> None:
-    """Prepare a chain's unread values for a new version of its workflow, or raise `step.value`.
+async def fit_unread(conn: Connection, run: LockedRun, definition: Definition, release: str | None) -> None:
+    """Prepare a chain's unread values for the version of its workflow in `release`, or raise `step.value`.
 
-    A value loses the fields that the new version lacks, provided that nobody has set them.
+    A value loses the fields that the new version lacks, provided that nobody has set them. If the release can
+    convert it, it only notes the release that has accepted it.
     """
-    own: Any = run.definition["jobs"]
+    columns = sent_values.c["id", "step_id", "key", "release"]
+    statement = select(*columns, _VALUE).where(
+        _is_unread(run.workspace_id, run.id), text(f"NOT {IS_FOR_CHILD}")
+    )
     new = definition.as_json()["jobs"]
-    columns = sent_values.c["id", "step_id", "key"]
-    statement = select(*columns, _VALUE).where(_is_unread(run.workspace_id, run.id))
-    rows = await query.fetch_records(conn, statement.order_by(sent_values.c.id))
+    loader = CodeLoader(conn, run.workspace_id)
 
-    def fit(step_id: str, key: str, value: object, splitter: Splitter) -> str | None:
+    def fit(step_id: str, key: str, value: object, own: Any, splitter: Splitter) -> str | None:
         try:
             fitted = read_unread_value(value, step_id, own, new)
         except Misfit as misfit:
@@ -257,9 +285,14 @@ async def fit_unread(conn: Connection, run: LockedRun, definition: Definition) -
             return None
         return keep_floats(encode_json(splitter.split(wrap(fitted))))
 
-    for value_id, step_id, key, stored in rows:
+    rows = await query.fetch_records(conn, statement.order_by(sent_values.c.id))
+    for value_id, step_id, key, accepted_by, stored in rows:
+        if (await loader.load(release)).converts(definition.name, step_id):
+            await conn.execute(_NOTE_RELEASE, value_id, run.release)
+            continue
+        own = (await loader.load(accepted_by)).workflows.get(definition.name, run.definition)["jobs"]
         value = await large_values.load(conn, run.workspace_id, stored)
         splitter = Splitter()
-        if text := await run_in_thread(run.workspace_id, partial(fit, step_id, key, value, splitter)):
+        if fitted := await run_in_thread(run.workspace_id, partial(fit, step_id, key, value, own, splitter)):
             await large_values.store(conn, Holder(run.workspace_id, value_id), splitter.texts)
-            await conn.execute(_REPLACE, value_id, text)
+            await conn.execute(_REPLACE, value_id, fitted)

@@ -12,13 +12,11 @@ from typing import Final
 from uuid import UUID
 
 from pydantic import TypeAdapter
-from sqlalchemy import select
 
 from runlane.bridge.bus.audit import AuditContext, StepIdentity
 from runlane.core.errors import Conflict, Invalid, Refused
-from runlane.db import locks, parking, query
+from runlane.db import locks, parking
 from runlane.db.connection import Connection
-from runlane.db.tables import job_histories
 from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
 from runlane.registry.runs import failed_loops, message_seeds, received_values, sent_values, start
 from runlane.registry.runs.choices import add_supplier
@@ -36,10 +34,11 @@ _EARLIER_MESSAGE: Final = f"""
 SELECT coalesce(run_id, chain_id), {without_snapshot_sql("value")} = $5::text::jsonb FROM sent_values
 WHERE workspace_id = $1 AND run_key = $2 AND key = $3 AND step_id = $4 ORDER BY id DESC LIMIT 1
 """
-_IS_OPEN: Final = (
-    "SELECT EXISTS (SELECT FROM job_histories WHERE workspace_id = $1 AND key = $2 AND closed_at IS NULL)"
-)
-
+# The run that has a key, or else the one that is to get it next.
+_HOLDER: Final = """
+SELECT id, definition ->> 'name' FROM job_histories WHERE workspace_id = $1 AND key = $2 AND closed_at IS NULL
+ORDER BY key_wait IS NOT NULL, id LIMIT 1
+"""
 _RESTARTING: Final = """
 SELECT id, step_id, key, key_seed, start_request::text, sent_by FROM sent_values
 WHERE chain_id = $1 AND run_id IS NULL AND start_request IS NOT NULL ORDER BY id
@@ -116,10 +115,8 @@ async def send_or_start(
 
 async def _find_holder(conn: Connection, run: StartRun, key: str) -> UUID | None:
     """Return the open run or the failed loop with a key. Raise `run.key_taken` for another workflow's run."""
-    statement = select(job_histories.c.id, job_histories.c.definition["name"].astext)
-    statement = statement.filter_by(workspace_id=run.workspace_id, key=key, closed_at=None)
     holder_id: UUID | None
-    holder_id, name = await query.fetch_record(conn, statement) or (None, None)
+    holder_id, name = await conn.fetchrow(_HOLDER, run.workspace_id, key) or (None, None)
     if holder_id and name != run.definition.name:
         raise KeyTaken(holder_id, key)
     if not holder_id and (failed := await failed_loops.find_holder(conn, run.workspace_id, key)):
@@ -131,7 +128,7 @@ async def _start(conn: Connection, run: StartRun, key: str, signal: Signal, audi
     if run.definition.reuse and (
         latest := await lock_latest_with_key(conn, run.workspace_id, run.definition, key)
     ):
-        if await conn.fetchval(_IS_OPEN, run.workspace_id, key):
+        if await conn.fetchval(_HOLDER, run.workspace_id, key):
             raise KeyTaken(latest["id"], key)
         raise Conflict(describe_ended_key(latest["id"], key), code="step.closed")
     name = MessageName.for_key(run.workspace_id, run.definition.name, key, signal.step_id, signal.key)
@@ -181,9 +178,8 @@ async def restart_chain(conn: Connection, ended: LockedRun) -> str | None:
             for sender in {row["sent_by"] for row in rows}:
                 await add_supplier(conn, run_id, sender)
             started = await lock_run(conn, ended.workspace_id, run_id)
-            await sent_values.fit_unread(
-                conn, replace(started, definition=ended.definition), request.definition
-            )
+            written = replace(started, definition=ended.definition, release=ended.release)
+            await sent_values.fit_unread(conn, written, request.definition, request.release)
     except Exception as error:
         if not parking.is_permanent(error):
             raise

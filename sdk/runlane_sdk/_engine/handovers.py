@@ -76,6 +76,18 @@ def plan_handover(
     return protect_pivots(steps, plan, {from_step, *pivots}), steps
 
 
+def list_discarded(old: Sequence[Step], plan: RerunPlan) -> set[str]:
+    """Return the steps whose results neither the rerun nor a compensation will read."""
+    compensated = {step.undoes for step in old}
+    return {
+        step.step_id
+        for step in old
+        if step.step_id in plan.repeated - plan.resumed - compensated
+        # A `receive` step keeps its value, and a child step the results of its completed children.
+        and (step.task or step.step_id in plan.renewed)
+    }
+
+
 def _is_same_kind(old: StepDefinition, new: StepDefinition) -> bool:
     def describe(step: StepDefinition) -> object:
         undone = step.needs if step.condition is Condition.UNDO else ()

@@ -172,6 +172,21 @@ class InputType(ValueType):
         given = {key: each for key, each in stored.items() if not self.is_default(key, each)}
         return super().restore(given)
 
+    def restore_current(self, stored: Mapping[str, Any], snapshot: str | None, *, is_validated: bool) -> Any:
+        """Restore a run's input for a reader outside it. No validator changes it twice, or refuses it."""
+        if snapshot and is_validated:
+            with suppress(ValueError):
+                return self.restore_result(None, snapshot)
+        if not (is_validated and self.codec.has_validators):
+            try:
+                return self.refine(self.restore(stored), snapshot)
+            except Exception:  # A validator can raise anything.
+                if not self.codec.has_validators:
+                    raise
+        if missing := set(self.schema.get("required", ())) - stored.keys():
+            raise ValueError(f"It has no field {min(missing)!r}.")
+        return self.restore_accepted(stored, is_validated=is_validated)
+
     def restore_accepted(self, stored: Mapping[str, Any], *, is_validated: bool) -> Any:
         """Restore an input that has no snapshot, and that its validators no longer accept.
 

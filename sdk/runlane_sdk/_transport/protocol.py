@@ -158,6 +158,10 @@ class WorkflowSpec(Payload):
     workspace: str | None = None
     refusals: list[str] = Field(default=[], exclude_if=lambda refusals: not refusals)
     """Why its steps would get wrong values or none. It then loads only if it is already deployed."""
+    conversions: list[str] = Field(default=[], exclude_if=lambda sources: not sources)
+    """The steps whose stored results it can convert, and `$input` if it can convert that."""
+    digests: dict[str, str] = Field(default={}, exclude_if=lambda digests: not digests)
+    """By step, what is equal only if pydantic validates all that the step reads alike."""
 
 
 class TaskTypes(Payload):
@@ -205,6 +209,8 @@ class ReadyMessage(Payload):
     """The kinds that have `max_attempts` without `retry_on`."""
     sources: tuple[str, ...] = ()
     """The folder of installed packages, and the paths of the packages and modules imported from elsewhere."""
+    stranded: tuple[dict[str, Any], ...] = ()
+    """If it was given runs to check, the steps that cannot read their values."""
 
 
 class ProgressMessage(Payload):

@@ -86,6 +86,10 @@ class Codec(Generic[T]):
         annotation: Any = GenericAlias(tuple, (self.annotation,))
         return TypeAdapter(annotation, config=_CONFIG)
 
+    @property
+    def core_schema(self) -> object:
+        return self._adapter.core_schema
+
     @cached_property
     def classes(self) -> frozenset[type]:
         """The models, dataclasses, enums and named tuples that the type mentions, at any depth."""

@@ -100,6 +100,20 @@ def describe_elements(elements: list[Any], snapshot: str | None) -> list[dict[st
     return [{"element": each} for each in elements]
 
 
+def drop_private(snapshot: str) -> str:
+    """Return a snapshot without the private attributes that `with_hidden` has added."""
+
+    def drop(part: dict[str, Any]) -> dict[str, Any]:
+        match part:
+            case {"$": ["model", name, fields, unset, extra, _]}:
+                return {"$": ["model", name, fields, unset, extra, {}]}
+            case {"$": ["dataclass", name, dict(fields)]}:
+                return {"$": ["dataclass", name, {k: None if k[:1] == "_" else v for k, v in fields.items()}]}
+        return part
+
+    return json.dumps(json.loads(snapshot, object_hook=drop))
+
+
 def is_object_snapshot(snapshot: str | None) -> bool:
     """Return whether a snapshot is that of a model or a dataclass."""
     return _read_fields(snapshot) is not None

@@ -8,13 +8,14 @@ Source: `docs/guides/workflows/values.md`.
 
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from copy import deepcopy
+from datetime import timedelta
 from functools import cache, partial
 from importlib import import_module
 from types import NoneType
-from typing import Any, Final, NoReturn, get_origin
+from typing import Any, Final, NoReturn, Protocol, get_origin
 
 from pydantic import ValidationError
 from pydantic_core import to_jsonable_python
@@ -22,6 +23,7 @@ from pydantic_core import to_jsonable_python
 from runlane_sdk._engine.arguments import (
     ELEMENT,
     INPUT,
+    RESULT,
     ResultRef,
     RunArguments,
     get_input_key,
@@ -37,7 +39,7 @@ from runlane_sdk._transport.protocol import UNREADABLE, WRONG_ARGUMENTS, Attempt
 from runlane_sdk._values.annotations import is_instance, is_open, list_stand_ins, remove_shared_rules
 from runlane_sdk._values.codec import Codec, to_json
 from runlane_sdk._values.large_values import LoadText, expand, expand_snapshot, find_references
-from runlane_sdk._values.snapshots import JSON_SCALARS, find_field_snapshot
+from runlane_sdk._values.snapshots import JSON_SCALARS, describe_elements, find_field_snapshot
 from runlane_sdk._values.untyped import Untyped, as_plain_json
 from runlane_sdk._values.values import ValueType, dump_plain, has_models
 from runlane_sdk._workflow_steps import INVENTORY_TYPES, dump_option, list_completed
@@ -46,6 +48,8 @@ from runlane_sdk.errors import InvalidInput
 from runlane_sdk.handlers import WorkHandler
 from runlane_sdk.kinds import Payload
 from runlane_sdk.outcomes import Failure
+from runlane_sdk.runner.conversions import select_version
+from runlane_sdk.snoozes import Snooze
 from runlane_sdk.steps import (
     ADAPT_STEP,
     GET_JOB_RESULT,
@@ -54,9 +58,14 @@ from runlane_sdk.steps import (
     GET_LARGE_VALUE,
     GET_STEP,
     SAVE_VALIDATION,
+    USE_CONVERSIONS,
     Adaptation,
+    ConversionUse,
+    ConversionVerdict,
+    Convertible,
     JobResult,
     JobSources,
+    ValueVersion,
     name_result,
 )
 from runlane_sdk.tasks import Task
@@ -65,10 +74,17 @@ from runlane_sdk.workflows import DECLARED, StepFunction, Workflow
 WorkerCall = Callable[[str, str], str]
 """Calls the queue worker with a function's name and its arguments, and returns its result, as JSON text."""
 
+_MAX_APPROVAL_WAIT: Final = "365d"
 _UNTYPED: Final = ValueType(Untyped)
 _RAISED_BY_VALIDATORS: Final = ("value_error", "assertion_error")
 _MORE_THAN_JSON: Final = re.compile(r'"(format|\$ref|pattern|uniqueItems|prefixItems)":')
 """Matches the JSON Schema of a type such as a date, a model, a `Decimal`, a set or a tuple."""
+
+
+class Ask(Protocol):
+    """Like `WorkerCall`, with Python values."""
+
+    def __call__(self, function: Function[ArgsT, ResultT], args: ArgsT, /) -> ResultT: ...
 
 
 def read_step_payload(
@@ -85,14 +101,15 @@ def read_step_payload(
         InvalidInput: An argument does not fit its parameter (`work.payload`), the run's input is not valid
             (`step.arguments`), or only another version of the code can restore a value (`work.unreadable`).
     """
-    load = cache(partial(_ask, call, GET_LARGE_VALUE))
+    ask: Ask = partial(_ask, call)
     if not request.needs_adaptation and _takes_only_scalars(handler, request, workflow):
+        load = cache(partial(ask, GET_LARGE_VALUE))
         plain = expand(json.loads(request.payload), load)
         for name, ref in request.results.items():
-            plain[name] = next((as_plain_json(job.value) for job in fetch_jobs(ref, call, load)), None)
+            plain[name] = next((as_plain_json(job.value) for job in fetch_jobs(ref, ask, load)), None)
         with suppress(InvalidInput):
             return handler.kind.parse(json.dumps(plain)), plain
-    arguments = _Arguments(handler, request, call, load, workflow)
+    arguments = StepArguments(handler, request, ask, workflow)
     return arguments.read(), arguments.plain
 
 
@@ -111,14 +128,12 @@ def _takes_only_scalars(
     )
 
 
-def fetch_jobs(ref: ResultRef, call: WorkerCall, load: LoadText) -> list[JobResult]:
+def fetch_jobs(ref: ResultRef, ask: Ask, load: LoadText) -> list[JobResult]:
     """Return the jobs whose results an argument takes, in the order of their elements."""
     if ref.subject_id:
-        return [job.expand(load) for job in _ask(call, GET_JOB_RESULT, (ref.step_id, ref.subject_id))]
-    jobs = _ask(call, GET_JOB_RESULTS, (ref.step_id, None))
-    while (
-        ref.is_fan_out and jobs and (page := _ask(call, GET_JOB_RESULTS, (ref.step_id, jobs[-1].subject_id)))
-    ):
+        return [job.expand(load) for job in ask(GET_JOB_RESULT, (ref.step_id, ref.subject_id))]
+    jobs = ask(GET_JOB_RESULTS, (ref.step_id, None))
+    while ref.is_fan_out and jobs and (page := ask(GET_JOB_RESULTS, (ref.step_id, jobs[-1].subject_id))):
         jobs += page
     return [job.expand(load) for job in jobs if not job.is_placeholder]
 
@@ -127,37 +142,136 @@ def _ask(call: WorkerCall, function: Function[ArgsT, ResultT], args: ArgsT) -> R
     return function.result.decode(call(function.name, function.args.encode(args)))
 
 
-class _Arguments:
-    """The arguments of one attempt. Those that stay `plain` JSON are parsed by their annotations alone."""
+class StepArguments:
+    """The arguments of one attempt. Those that stay `plain` JSON are parsed by their annotations alone.
+
+    A check before a deployment passes the parameters whose values are `pending`, and may leave the input out.
+    """
 
     def __init__(
         self,
         handler: WorkHandler[Any],
         request: AttemptRequest,
-        call: WorkerCall,
-        load: LoadText,
+        ask: Ask,
         workflow: Workflow[Any] | None,
+        *,
+        pending: Collection[str] = (),
+        reads_input: bool = True,
     ) -> None:
-        self._restored: dict[str, object] = {}
+        self._restored: dict[str, object] = dict.fromkeys(pending)
         self._handler = handler
-        self._call = call
-        self._load = load
-        self._job = _ask(call, GET_JOB_SOURCES, request.id)
-        self._adapted: Mapping[str, Any] = {}
-        if request.needs_adaptation:
-            adaptation = _ask(call, ADAPT_STEP, request.id)
-            self._adapted = adaptation.values
-            self._job = _adapt_sources(self._job, adaptation)
-            request = _bind_again(request, self._job)
+        self._ask = ask
+        self._load: LoadText = cache(partial(ask, GET_LARGE_VALUE))
         self._request = request
-        self.plain: dict[str, Any] = expand(json.loads(request.payload), load)
+        self._job = ask(GET_JOB_SOURCES, request.id)
         self._steps = self._job.definition["jobs"]
-        self._step = self._steps[self._job.step_id]
         self._parameters = handler.parameters if isinstance(handler, Task) else {}
         self._workflow = workflow or (
             DECLARED.get(self._job.definition["name"]) if request.signature else None
         )
-        self._input = self._workflow and _Input(self._workflow.input, self._job, call, load, request)
+        self._adapted: Mapping[str, Any] = {}
+        self._unrestored: list[str] = []
+        """The steps whose results are left to the parameters' annotations."""
+        self.converted: dict[str, ValueVersion] = {}
+        """By the keys of `Adaptation.convertible`, the outputs that take the places of stored values."""
+        if request.needs_adaptation:
+            self._adapt(pending, reads_input=reads_input)
+        self.plain: dict[str, Any] = expand(json.loads(self._request.payload), self._load)
+        self.plain |= dict.fromkeys(pending)
+        self._steps = self._job.definition["jobs"]
+        self._step = self._steps[self._job.step_id]
+        self._input = self._open_input(self._job) if reads_input else None
+
+    def _open_input(self, job: JobSources) -> "_Input | None":
+        workflow = self._workflow
+        return _Input(workflow.input, job, self._ask, self._load, self._request) if workflow else None
+
+    def _adapt(self, pending: Collection[str], *, reads_input: bool) -> None:
+        stored = self._job
+        while True:
+            adaptation = self._ask(ADAPT_STEP, self._request.id)
+            arguments = {name: each for name, each in adaptation.arguments.items() if name not in pending}
+            adaptation = adaptation.model_copy(update={"arguments": arguments})
+            self._adapted = adaptation.values
+            self._job = _adapt_sources(stored, adaptation)
+            keys = self._list_read_keys(adaptation, reads_input=reads_input)
+            if self._select_versions({key: adaptation.convertible[key] for key in keys}):
+                break
+        self._job = self._apply_conversions(self._job)
+        self._request = _bind_again(self._request, self._job)
+
+    def _list_read_keys(self, adaptation: Adaptation, *, reads_input: bool) -> list[str]:
+        """Return the keys of the convertible values that this job reads."""
+        if not adaptation.convertible:
+            return []
+        step = self._steps[self._job.step_id]
+        origins = set(adaptation.arguments.values())
+        own = {RESULT: step.get("undoes"), ELEMENT: self._get_iterated()}
+        keys = [INPUT] if reads_input else []
+        for source in filter(None, (own[each] for each in sorted(origins & own.keys()))):
+            if "for_each" in self._steps.get(source, {}):
+                keys.append(name_result(source, self._job.subject_id))
+            else:
+                origins.add(source)
+        if not origins.isdisjoint(self._steps):
+            keys += [key for key, each in adaptation.convertible.items() if each.source in origins - {INPUT}]
+        return [key for key in dict.fromkeys(keys) if key in adaptation.convertible]
+
+    def _get_iterated(self) -> str:
+        """Return the source of the job's element, or of that of the job which it undoes."""
+        step = self._steps[self._job.step_id]
+        return str(self._steps[step.get("undoes", self._job.step_id)].get("for_each", ""))
+
+    def _select_versions(self, stored: Mapping[str, Convertible]) -> bool:
+        """Fill `converted`. Return False if another attempt has just stored an output, which must prevail."""
+        self.converted = {}
+        uses = []
+        for key, each in stored.items():
+            if self._workflow and (version := select_version(each, self._workflow, self._steps, self._try)):
+                self.converted[key] = version
+                named = ValueVersion(id=version.id) if version.id else version
+                uses.append(
+                    ConversionUse(source=each.source, name=each.name, known=each.known, version=named)
+                )
+        verdict = self._ask(USE_CONVERSIONS, uses) if uses else ConversionVerdict()
+        if verdict.refused_by:
+            detail = f"Step {verdict.refused_by!r} was not approved for the converted values."
+            raise InvalidInput(detail, code=WRONG_ARGUMENTS)
+        if verdict.wait_s:
+            raise Snooze(timedelta(seconds=round(verdict.wait_s)), _MAX_APPROVAL_WAIT)
+        return not verdict.is_stale
+
+    def _try(self, source: str, version: ValueVersion) -> object:
+        """Restore one version of a stored value, or raise `ValueError` or `InvalidInput`."""
+        snapshot = expand_snapshot(version.snapshot, self._load)
+        if source == INPUT:
+            reader = self._open_input(self._with_input(self._job, version) if version.id else self._job)
+            return reader and reader.get_whole()
+        if version.id:
+            return _restore_unchanged(
+                ValueType(self._find_writer(source).annotation), version.value, snapshot
+            )
+        return self._restore(self._find_writer(source), source, version.value, snapshot)
+
+    def _with_input(self, job: JobSources, version: ValueVersion) -> JobSources:
+        values = as_plain_json(version.value)
+        validation = InputValidation(by="worker", snapshot=version.snapshot, values=values)
+        return job.model_copy(update={"input": values, "validation": validation})
+
+    def _apply_conversions(self, job: JobSources) -> JobSources:
+        """Put the converted input and element in place. `_fetch_jobs` does so for results."""
+        if INPUT in self.converted:
+            job = self._with_input(job, self.converted[INPUT])
+        source = self._get_iterated()
+        is_fan_out = "for_each" in self._steps.get(source, {})
+        prefix = name_result(source, job.subject_id) if is_fan_out else f"{source}/"
+        version = next((each for key, each in self.converted.items() if key.startswith(prefix)), None)
+        if not (version and job.spec):
+            return job
+        element = {"element": version.value, "snapshot": expand_snapshot(version.snapshot, self._load)}
+        if not is_fan_out:
+            element = describe_elements(version.value, element["snapshot"])[job.subject_id.int - 1]
+        return job.model_copy(update={"spec": _with_element(job.spec, {"snapshot": None} | element)})
 
     def read(self) -> Payload:
         if self._input:
@@ -170,7 +284,13 @@ class _Arguments:
             for name, source in self._step.get("arguments", {}).items():
                 if source.startswith(INPUT) and name not in self._step.get("config", {}):
                     self._read_input(name, get_input_key(source))
-        payload: Payload = self._handler.kind.parse(json.dumps(self.plain), self._restored)
+        try:
+            payload: Payload = self._handler.kind.parse(json.dumps(self.plain), self._restored)
+        except InvalidInput as error:
+            if not (self._request.needs_adaptation and self._unrestored):
+                raise
+            detail = f"This version cannot read the result of step {self._unrestored[0]!r}. {error}"
+            raise InvalidInput(detail, code=UNREADABLE) from None
         return payload
 
     def _get_annotation(self, name: str) -> Any:
@@ -214,7 +334,7 @@ class _Arguments:
         if isinstance(task := WorkHandler.by_name.get(run.removeprefix(TASK_PREFIX)), Task):
             return task.result_type
         if run.startswith(TASK_PREFIX):
-            is_typed = bool(_ask(self._call, GET_STEP, self._request.id).tasks[step_id].result_type)
+            is_typed = bool(self._ask(GET_STEP, self._request.id).tasks[step_id].result_type)
         else:
             is_typed = self._is_typed(self._steps[step_id].get("config", {}).get("schema"))
         if is_typed:
@@ -226,9 +346,13 @@ class _Arguments:
         return bool(self._request.signature and _MORE_THAN_JSON.search(json.dumps(schema)))
 
     def _fetch_jobs(self, ref: ResultRef) -> list[JobResult]:
-        jobs = fetch_jobs(ref, self._call, self._load)
-        for index, job in enumerate(jobs if self._adapted else ()):
-            if (key := name_result(ref.step_id, job.subject_id)) in self._adapted:
+        jobs = fetch_jobs(ref, self._ask, self._load)
+        for index, job in enumerate(jobs if self._adapted or self.converted else ()):
+            key = name_result(ref.step_id, job.subject_id)
+            if version := self.converted.get(key):
+                changes = {"value": version.value, "snapshot": expand_snapshot(version.snapshot, self._load)}
+                jobs[index] = job.model_copy(update=changes)
+            elif key in self._adapted:
                 jobs[index] = job.model_copy(update={"value": self._adapted[key]})
         return jobs
 
@@ -249,7 +373,12 @@ class _Arguments:
             writer = self._find_writer(ref.step_id)
             value = collect(lambda job: self._restore(writer, ref.step_id, job.value, job.snapshot))
         except ValueError as error:
-            if self._steps[ref.step_id]["run"] == WorkflowTool.RECEIVE and isinstance(error, ValidationError):
+            is_signal = self._steps[ref.step_id]["run"] == WorkflowTool.RECEIVE
+            if (
+                is_signal
+                and isinstance(error, ValidationError)
+                and (not self._request.needs_adaptation or _is_from_validator(error))
+            ):
                 detail = (
                     f"The value that step {ref.step_id!r} has received is not valid. Rerun from that step."
                 )
@@ -259,11 +388,16 @@ class _Arguments:
                 detail = f"This version cannot read the result of step {ref.step_id!r}."
                 raise InvalidInput.from_validation(error, detail, UNREADABLE) from None
             self._require_annotation(name, f"step {ref.step_id!r}")
+            self._unrestored.append(ref.step_id)
         else:
             self._offer(name, value, writer.annotation)
 
     def _restore(self, writer: ValueType, step_id: str, stored: object, snapshot: str | None) -> Any:
         step = self._steps[step_id]
+        if step["run"] == WorkflowTool.RECEIVE and any(
+            key.startswith(f"{step_id}/") for key in self.converted
+        ):
+            return _restore_unchanged(ValueType(writer.annotation), stored, snapshot)
         # One of a child's tasks has written its result.
         if not ("signature" in step or step["run"] == WorkflowTool.CHILD):
             # Any caller can send a value, so its snapshot is not trusted.
@@ -326,6 +460,7 @@ class _Arguments:
                 self._offer(name, self._restore_element(writer, source, spec), writer.annotation)
             except ValueError:
                 self._require_annotation(name, f"step {source!r}")
+                self._unrestored.append(source)
 
     def _restore_element(self, writer: ValueType, source: str, spec: Mapping[str, Any]) -> Any:
         stored = expand(spec["element"], self._load)
@@ -371,9 +506,12 @@ def _adapt_sources(job: JobSources, adaptation: Adaptation) -> JobSources:
     else:
         changes["input"] = values.get(INPUT, job.input) | fields
     if ELEMENT in values:
-        element = job.spec.get("undone", job.spec) | {"element": values[ELEMENT]}
-        changes["spec"] = job.spec | ({"undone": element} if "undone" in job.spec else element)
+        changes["spec"] = _with_element(job.spec, {"element": values[ELEMENT]})
     return job.model_copy(update=changes)
+
+
+def _with_element(spec: dict[str, Any], element: dict[str, Any]) -> dict[str, Any]:
+    return spec | ({"undone": spec["undone"] | element} if "undone" in spec else element)
 
 
 def _bind_again(request: AttemptRequest, job: JobSources) -> AttemptRequest:
@@ -469,13 +607,13 @@ class _Input:
         self,
         input_type: InputType,
         job: JobSources,
-        call: WorkerCall,
+        ask: Ask,
         load: LoadText,
         request: AttemptRequest,
     ) -> None:
         self.type = input_type
         self._job = job
-        self._call = call
+        self._ask = ask
         self._load = load
         self._item_id = request.id
         self._is_adapted = request.needs_adaptation
@@ -508,17 +646,17 @@ class _Input:
             return
         if isinstance(error := self._outcome, Exception):
             # A step that runs beside this one may have accepted the input, and then outdated a validator.
-            if latest := _ask(self._call, GET_JOB_SOURCES, self._item_id).validation:
+            if latest := self._ask(GET_JOB_SOURCES, self._item_id).validation:
                 self._validation = latest.expand(self._load)
             if self._job.validation and not self._is_accepted() and self._is_refusal(error):
                 self._refuse(error)
         elif self._can_load_parts and not (self.type.codec.has_validators or self._validation.snapshot):
-            _ask(self._call, SAVE_VALIDATION, InputValidation(by="worker"))  # Other jobs need not load it.
+            self._ask(SAVE_VALIDATION, InputValidation(by="worker"))  # Other jobs need not load it.
         elif self._can_load_parts or self.type.codec.has_validators:
             validated = self.type.dump_validated(self._outcome, self._job.input)
             if self._job.definition.get("reuse") and not self._is_accepted():
                 self._require_same_key(validated.values or {})
-            self._validation = _ask(self._call, SAVE_VALIDATION, validated).expand(self._load)
+            self._validation = self._ask(SAVE_VALIDATION, validated).expand(self._load)
         self._restore_snapshot()
 
     def _keep_accepted_values(self) -> None:
@@ -582,10 +720,10 @@ class _Input:
         return bool(self._validation.by) or is_approved or has_acted
 
     def _is_refusal(self, error: Exception) -> bool:
-        """Return False if the error may only mean that the input's class has other fields by now."""
-        if self._is_same_version or not isinstance(error, ValidationError):
+        """Return False if the error may only mean that the input's class has other rules by now."""
+        if (self._is_same_version and not self._is_adapted) or not isinstance(error, ValidationError):
             return True
-        return any(each["type"] in _RAISED_BY_VALIDATORS for each in error.errors())
+        return _is_from_validator(error)
 
     def get_whole(self) -> object:
         self._load_whole()
@@ -657,8 +795,12 @@ class _Input:
         if self._is_refusal(error):
             detail = f"{detail} Start a run with a corrected input."
             raise InvalidInput.from_validation(error, detail, WRONG_ARGUMENTS) from None
-        detail = f"{detail} Start a worker with the code that the run began with, or cancel the run."
+        detail = f"{detail} Start a worker with the code that the run began with, add a conversion, or cancel the run."
         raise InvalidInput.from_validation(error, detail, UNREADABLE) from None
+
+
+def _is_from_validator(error: ValidationError) -> bool:
+    return any(each["type"] in _RAISED_BY_VALIDATORS for each in error.errors())
 
 
 def _proves_input_valid(step: Mapping[str, Any]) -> bool:

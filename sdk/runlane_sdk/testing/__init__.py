@@ -18,6 +18,7 @@ from uuid import UUID, uuid4
 
 import pytest
 
+from runlane_sdk._engine.arguments import INPUT
 from runlane_sdk._transport.protocol import (
     WRONG_ARGUMENTS,
     AttemptRequest,
@@ -67,7 +68,7 @@ from runlane_sdk.testing._starts import read_definition
 from runlane_sdk.testing._store import RunStore
 from runlane_sdk.testing._tasks import Fault, StepKey, TaskRunner
 from runlane_sdk.testing._waits import end_retest
-from runlane_sdk.workflows import Workflow
+from runlane_sdk.workflows import DECLARED, Workflow
 
 RetestResult = Literal["fixed", "present", "not_seen", "not_checked"]
 
@@ -263,6 +264,8 @@ class InlineQueue:
             self._frozen_at = max(time, self.now)
             self._api.expire(run, step)
             self._api.advance()
+        for run in self._runs.runs.values():
+            self._api.note_wait(run, None)
         self._frozen_at = max(end, self.now)  # A step may have moved the clock further.
 
     @contextmanager
@@ -332,6 +335,34 @@ class InlineQueue:
         """Return the exception with which the first step of a run failed."""
         run = self._runs.runs.get(str(run_id))
         return run.exception if run else None
+
+    def note_wait(self, run_id: UUID, step_id: str | None) -> None:
+        """Take note that the test has waited for a run, or for one of its steps."""
+        self._api.note_wait(self._runs.get_run(run_id), step_id)
+
+    def is_awaited(self, run_id: UUID) -> bool:
+        """Return whether the test has waited so long that a child would also have started on a server."""
+        return self._api.is_awaited(self._runs.get_run(run_id))
+
+    def explain_wait(self, run_id: UUID | str) -> str:
+        """Name the timers that keep a run waiting, if there are any."""
+        return self._api.explain_wait(self._runs.get_run(run_id).latest)
+
+    def convert(self, source: StepRef[object] | Workflow[Any], stored: object) -> Any:
+        """Return what a step would get for the JSON that an earlier release has `stored`.
+
+        `source` is a step, or a workflow for its input. Pass the value on to `stub_result` or `start`.
+
+        Raises:
+            InvalidInput: There is no such conversion, or it fails (`step.conversion`).
+        """
+        workflow, key = (
+            (source, INPUT) if isinstance(source, Workflow) else (DECLARED[source.workflow], source.step_id)
+        )
+        if not (converter := workflow.find_converter(key)):
+            detail = f"Workflow {workflow.name!r} has no conversion for {key}. Add one with `convert`."
+            raise InvalidInput(detail, code="step.conversion")
+        return converter.restore(store(dump_plain(stored, "value")))
 
     def run_attempt(
         self, handler: WorkHandler[Any], request: AttemptRequest, workflow: Workflow[Any] | None

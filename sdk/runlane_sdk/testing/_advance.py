@@ -50,13 +50,18 @@ def _take_turn(store: RunStore, run: InlineRun) -> None:
         run.is_queued |= current.build_concurrency_key(run.validated_input) not in (None, run.concurrency_key)
     if not run.is_queued:
         return
+    needs_turn = load_state(run, store.world.now).needs_turn
+    if run.key_wait and needs_turn:
+        store.take_key(run)
+        if run.key_wait:
+            return
     for each in store.open_runs:
         if each.name == run.name and each.concurrency_key and current.concurrency:
             each.concurrency_key = current.build_concurrency_key(each.validated_input)
     rivals = store.list_rivals(run)
     queued = [each for each in rivals if each.is_queued]
     concurrency = current.concurrency
-    if not load_state(run, store.world.now).needs_turn:
+    if not (needs_turn and run.concurrency_key):
         run.concurrency_key = None
     elif not linked_runs.has_turn(concurrency, begun=len(rivals) - len(queued), is_oldest=queued[0] is run):
         return

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from datetime import datetime
 from typing import Any
+from urllib.parse import parse_qsl
 from uuid import UUID
 
 from runlane_sdk._engine.definitions.inputs import check_input_size
@@ -19,6 +20,7 @@ from runlane_sdk._values.codec import to_json
 from runlane_sdk._values.json_limits import MAX_RUN_REQUEST_BYTES, check_complexity, check_value_size
 from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.testing._advance import advance_run
+from runlane_sdk.testing._child_signals import send_to_child
 from runlane_sdk.testing._children import list_open_children
 from runlane_sdk.testing._reruns import find_unsettled_child, rerun_run, settle_step
 from runlane_sdk.testing._runs import TIMEOUT, InlineRun, InlineStep, Job, JobStatus, Stop
@@ -79,7 +81,7 @@ def _describe_run(run: InlineRun) -> dict[str, Any]:
         "iteration": links.iteration,
         "previous_id": links.previous_id,
         "next_id": run.next and run.next.id,
-        "unread_values": links.chain.count_unread() if links.chain else {},
+        "unread_values": run.queue.count_unread(),
         "holds_key": holds_key(run),
         **asdict(run.loose_ends),
         "created_at": run.created_at,
@@ -100,6 +102,36 @@ class InlineApi:
         self._runs = runs
         self._run_task = run_task
         self.waiting = WaitingStarts(runs)
+        self._awaited: set[tuple[UUID, str | None]] = set()
+        """The children that would also have started on a server, each by its parent and its key."""
+
+    def note_wait(self, run: InlineRun, step_id: str | None) -> None:
+        """Count the children as started that a server has started when a run or a step gets this far."""
+        steps = list(run.steps.values())
+        if step_id is not None and run.is_open:
+            above = run.program.definition.upstream(step_id)
+            # A first step starts with its run, but its child only afterwards.
+            steps = [s for s in steps if s.id in above or (s.id == step_id and (above or not s.is_open))]
+        for step in steps:
+            for child in (job.child.last for job in step.jobs if job.child):
+                self._awaited.add((run.id, child.key))
+                if not step.is_open:
+                    self.note_wait(child, None)
+
+    def is_awaited(self, run: InlineRun) -> bool:
+        """A child that a rerun has resumed counts if its first run does."""
+        parents = filter(None, (each.links.parent for each in (run, *run.earlier_runs)))
+        return any((parent.id, run.key) in self._awaited for parent in parents)
+
+    def explain_wait(self, run: InlineRun) -> str:
+        family = (each for each in self._runs.open_runs if each.root is run.root)
+        steps = (step for each in family for step in each.steps.values() if step.uses(WorkflowTool.WAIT))
+        if timers := [step.id for step in steps if step.deadline and step.is_open]:
+            return (
+                f" The timer {', '.join(timers)} ends only when the test calls runlane_queue.advance_time() "
+                "or time_out(), because it is in a loop, has `unless`, or the clock is frozen."
+            )
+        return ""
 
     def advance(self) -> None:
         """Execute all runs, oldest first, until each has ended or waits for the test."""
@@ -184,8 +216,18 @@ class InlineApi:
                 return self._describe_run(self._runs.get_run(run_id))
             case "runs", run_id, "latest":
                 return self._describe_run(self._runs.get_run(run_id).latest)
+            case "runs", run_id, "input":
+                run = self._runs.get_run(run_id)
+                validation = run.validation
+                snapshot = None if validation.values else validation.snapshot
+                return {
+                    "input": run.validated_input,
+                    "is_validated": bool(validation.by),
+                    "snapshot": snapshot,
+                }
             case "runs", run_id, "steps", step_id, "results":
                 jobs = self._runs.get_run(run_id).get_step(step_id).jobs
+                self._awaited.update((UUID(run_id), job.child.key) for job in jobs if job.child)
                 return {"items": list(map(_describe_job, jobs)), "next": None}
         return None
 
@@ -194,11 +236,14 @@ class InlineApi:
 
     def change(self, path: str, body: Mapping[str, Any]) -> dict[str, Any] | None:
         """Answer a POST request. As on a server, the runs do not go on until they are advanced."""
+        path, _, text = path.partition("?")
+        query: dict[str, Any] = dict(parse_qsl(text))
         match path.split("/")[2:]:
-            case ["runs"]:
-                return {"run_id": start_run(self._runs, body).id}
-            case ["runs?reuse=true" | "runs?reuse=false" as route]:
-                return {"run_id": start_run(self._runs, body, reuse=route.endswith("true")).id}
+            case ["runs"] if query.keys() <= {"reuse", "if_running"}:
+                reuse = query["reuse"] == "true" if "reuse" in query else None
+                return {
+                    "run_id": start_run(self._runs, body, reuse=reuse, if_running=query.get("if_running")).id
+                }
             case "runs", "signal-with-start":
                 return send_or_start(self._runs, body["start"], body["signal"])
             case "schedules", name, "backfill":
@@ -233,14 +278,17 @@ class InlineApi:
         self, run: InlineRun, step_id: str, verb: str, body: Mapping[str, Any]
     ) -> dict[str, Any] | None:
         run = run.latest if verb == "send" else run
-        step = run.get_step(step_id)
         response = {"run_id": run.id, "step_id": step_id}
+        if verb == "send" and body.get("child"):
+            return response | {"changed": send_to_child(self._runs, run, step_id, body)}
+        step = run.get_step(step_id)
         match verb:
             case "send":
                 is_new = send_value(self._runs, run, step, body)
                 return response | {"changed": is_new}
             case "approve" | "refuse":
                 decide_approval(step, body.get("reason"), is_approved=verb == "approve")
+                self.note_wait(run, step_id)
                 return response
             case "cancel":
                 cancel_step(self._runs, run, step)

@@ -51,8 +51,11 @@ class InlineChain:
     def add_value(self, sent: SentValue) -> None:
         if self.count_unread()[sent.step_id] >= MAX_UNREAD_VALUES:
             raise ApiError(describe_full_queue(sent.step_id), status=409, code="step.queue_full")
-        self._sent[sent.step_id, sent.key] = sent
+        self.record(sent)
         self.unread.append(sent)
+
+    def record(self, sent: SentValue) -> None:
+        self._sent[sent.step_id, sent.key] = sent
 
     def take_value(self, step_id: str) -> SentValue | None:
         """Remove a step's oldest value from the queue, and return it."""

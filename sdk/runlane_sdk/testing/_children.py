@@ -18,6 +18,7 @@ from runlane_sdk._engine.run_keys import digest_input
 from runlane_sdk._engine.step_graph import is_called_off
 from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.testing._child_keys import decide_reuse, refuse_endless_wait
+from runlane_sdk.testing._child_signals import deliver
 from runlane_sdk.testing._jobs import apply_fail_fast
 from runlane_sdk.testing._reruns import rerun_run
 from runlane_sdk.testing._runs import InlineRun, InlineStep, Job, JobStatus, Outcome, Program, RunLinks
@@ -101,6 +102,7 @@ def _start_or_wait(store: RunStore, run: InlineRun, step: InlineStep, job: Job, 
     except KeyTaken as taken:
         refuse_endless_wait(store, run, taken.holder)
         job.awaited = taken.holder
+    deliver(store, run, step)
 
 
 def _find_earlier_job(run: InlineRun, step: InlineStep, job: Job) -> Job | None:

@@ -4,6 +4,7 @@ from dataclasses import replace
 from inspect import formatannotation
 from uuid import UUID
 
+from runlane_sdk._engine.child_signals import get_own_step
 from runlane_sdk._engine.input_types import InputValidation
 from runlane_sdk._engine.refusals import build_invalid
 from runlane_sdk._engine.reruns import (
@@ -54,6 +55,7 @@ def rerun_run(store: RunStore, run: InlineRun, request: RerunRequest, links: Run
     if not (decision.keeps_validation or validation.by == "caller"):
         validation = InputValidation(snapshot=validation.snapshot)
     rerun = store.add_run(run.program, key, links, validation)
+    rerun.own_queue, run.own_queue = run.own_queue, rerun.own_queue
     rerun.earlier_runs = [*run.earlier_runs, run]
     rerun.loose_ends = LooseEnds(list(decision.owed_undos), [], [])
     for inherited in decision.steps:
@@ -156,8 +158,8 @@ def settle_step(
     require_settleable(
         run.id, step.id, run.successor.id if run.successor else None, has_ended=not run.is_open
     )
-    chain = None if run.next or took_effect is not None else run.links.chain
-    if chain and chain.remove([each for each in chain.unread if each.step_id == step.id]):
+    chain = None if run.next or took_effect is not None else run.queue
+    if chain and chain.remove([each for each in chain.unread if get_own_step(each.step_id) == step.id]):
         return
     recorded = _find_recorded_job(run, step, job_id) if took_effect else None
     if not recorded:

@@ -13,6 +13,7 @@ from runlane_sdk._engine.definitions.model import Definition, StepDefinition
 from runlane_sdk._engine.definitions.task_fit import STEPS_DO_NOT_MATCH, list_argument_errors
 from runlane_sdk._engine.input_types import InputValidation
 from runlane_sdk._engine.job_specs import FIRST_SUBJECT, NO_ELEMENT, TASK_SKIPPED, derive_key
+from runlane_sdk._engine.key_waits import IfRunning
 from runlane_sdk._engine.linked_runs import CALLED_OFF
 from runlane_sdk._engine.refusals import build_conflict
 from runlane_sdk._engine.run_state import StopRequest
@@ -280,6 +281,7 @@ class InlineRun:
         validation: InputValidation,
         now: datetime,
         concurrency_key: str | None,
+        key_wait: IfRunning | None,
     ) -> None:
         definition = program.definition
         self.id = run_id
@@ -297,10 +299,11 @@ class InlineRun:
         self.closed_at: datetime | None = None
         self.deadline = links.expires_at
         self.concurrency_key = concurrency_key
+        self.key_wait = key_wait
         self.is_queued = True
         self.is_reused = False
         """Whether a parent that did not start it has taken its result."""
-        if not self.concurrency_key:
+        if not (concurrency_key or key_wait):
             self.begin(now)
         self.earlier_runs: list[InlineRun] = []
         """The runs that it repeats, oldest first."""
@@ -314,6 +317,7 @@ class InlineRun:
         self.is_held = False
         """Whether its next run could not start. The test has been told so, by an exception."""
         self.is_given_up = False
+        self.own_queue = InlineChain(run_id)
         self.loose_ends = NO_LOOSE_ENDS
         self.causes: list[str] = []
         self.exception: BaseException | None = None
@@ -345,6 +349,11 @@ class InlineRun:
     def cancellation(self) -> str | None:
         outcome = self.stop_request.outcome if self.stop_request else None
         return None if outcome is None else outcome.value
+
+    @property
+    def queue(self) -> InlineChain:
+        """The signals that were sent to it, and those that it keeps for its children."""
+        return self.links.chain or self.own_queue
 
     @property
     def is_open(self) -> bool:

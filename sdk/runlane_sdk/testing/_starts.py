@@ -20,6 +20,7 @@ from runlane_sdk._engine.definitions.environment import Environment
 from runlane_sdk._engine.definitions.model import Definition, check_options_size
 from runlane_sdk._engine.definitions.parser import parse_definition
 from runlane_sdk._engine.input_types import InputValidation
+from runlane_sdk._engine.key_waits import REPLACED, IfRunning, KeyClaim, check_start, list_replaced
 from runlane_sdk._engine.linked_runs import SIGNAL_NEEDS_KEY, describe_ended_key
 from runlane_sdk._engine.refusals import build_conflict, build_invalid
 from runlane_sdk._values.round_trip import store as as_stored
@@ -27,7 +28,8 @@ from runlane_sdk._values.untyped import wrap
 from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.testing._chains import InlineChain, SentValue
 from runlane_sdk.testing._child_keys import find_compensation
-from runlane_sdk.testing._runs import InlineRun, Program, RunLinks
+from runlane_sdk.testing._runs import InlineRun, Program, RunLinks, Stop
+from runlane_sdk.testing._stops import stop_run
 from runlane_sdk.testing._store import KeyTaken, RunStore
 from runlane_sdk.testing._waits import send_value
 from runlane_sdk.workflows import DECLARED
@@ -97,9 +99,17 @@ def _is_compensated(store: RunStore, definition: Definition, key: str) -> bool:
     return compensation is Compensation.DONE
 
 
-def start_run(store: RunStore, body: Mapping[str, Any], *, reuse: bool | None = None) -> InlineRun:
+def start_run(
+    store: RunStore,
+    body: Mapping[str, Any],
+    *,
+    reuse: bool | None = None,
+    if_running: IfRunning | None = None,
+) -> InlineRun:
     """Answer `POST /v1/runs`."""
     definition, values, key = _resolve(store, body)
+    if if_running:
+        check_start(definition, key, if_running, reuse=reuse)
     if reuse is None:
         reuse = definition.reuse
     may_reuse = key and reuse and not _is_compensated(store, definition, key)
@@ -113,7 +123,17 @@ def start_run(store: RunStore, body: Mapping[str, Any], *, reuse: bool | None = 
     scheduled_at = datetime.fromisoformat(given_time) if given_time else None
     if scheduled_at and definition.name in DECLARED and (spec := DECLARED[definition.name].spec).cron:
         scheduled_at = scheduled_at.astimezone(parse_time_zone(spec.time_zone))
-    return store.start_run(program, key, RunLinks(program.input, scheduled_at=scheduled_at), validation)
+    if key and if_running == "replace":
+        claims = [
+            KeyClaim(
+                run.id, run.name, bool(run.links.parent), bool(run.program.definition.reuse), run.key_wait
+            )
+            for run in store.list_claims(key)
+        ]
+        for run_id in list_replaced(definition.name, key, claims):
+            stop_run(store, store.get_run(run_id), Stop(reason=REPLACED))
+    links = RunLinks(program.input, scheduled_at=scheduled_at)
+    return store.start_run(program, key, links, validation, if_running)
 
 
 def send_or_start(store: RunStore, start: Mapping[str, Any], signal: Mapping[str, Any]) -> dict[str, Any]:

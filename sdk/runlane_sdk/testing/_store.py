@@ -9,6 +9,7 @@ from uuid import UUID, uuid4
 from runlane_sdk._engine.definitions.model import Definition
 from runlane_sdk._engine.failed_loops import has_broken_off, list_unused_values, refuse_give_up
 from runlane_sdk._engine.input_types import InputValidation
+from runlane_sdk._engine.key_waits import IfRunning, describe_key_taken
 from runlane_sdk._engine.refusals import build_conflict
 from runlane_sdk._engine.run_keys import INPUT_DIFFERS, describe_other_input, digest_input
 from runlane_sdk._engine.step_graph import LooseEnds
@@ -32,7 +33,7 @@ class World(Protocol):
 
 class KeyTaken(ApiError):
     def __init__(self, holder: InlineRun, key: str | None) -> None:
-        super().__init__(f"The open run '{holder.id}' has the key {key!r}.", status=409, code="run.key_taken")
+        super().__init__(describe_key_taken(holder.id, key), status=409, code="run.key_taken")
         self.holder = holder
 
 
@@ -69,12 +70,40 @@ class RunStore:
         return DECLARED[name].parse()
 
     def find_holder(self, key: str | None) -> InlineRun | None:
-        """Return the open run with a key."""
-        return next((run for run in self.open_runs if run.key == key), None) if key else None
+        """Return the open run that has a key, or else the one that is to get it next."""
+        return next(iter(self.list_claims(key)), None) if key else None
+
+    def list_claims(self, key: str) -> list[InlineRun]:
+        """Return the open run that has a key, and then those that wait for it."""
+        return sorted((run for run in self.open_runs if run.key == key), key=lambda run: bool(run.key_wait))
+
+    def take_key(self, run: InlineRun) -> None:
+        """Give a waiting run its key, if that is free."""
+        if self.find_holder(run.key) is not run or (run.key_wait == "replace" and self._is_owing(run.key)):
+            return
+        if failed := self.find_failed_loop(run.key):
+            self.give_up(failed)
+        if any(each.key == run.key and not each.key_wait and each.id > run.id for each in self.runs.values()):
+            self.runs[str(run.id)] = self.runs.pop(str(run.id))  # It is the key's latest run.
+        run.key_wait = None
+        run.concurrency_key = self._build_concurrency_key(run.program)
+
+    def _is_owing(self, key: str | None) -> bool:
+        for run in self.runs.values():
+            line = run if run.loose_ends.owed_undos else None
+            while line:
+                if any(each.key == key for each in (line, *line.earlier_runs)):
+                    return True
+                line = line.links.parent
+        return False
+
+    def _build_concurrency_key(self, program: Program) -> str | None:
+        current = self.definitions.get(program.definition.name, program.definition)
+        return (current if current.concurrency else program.definition).build_concurrency_key(program.input)
 
     def find_failed_loop(self, key: str | None) -> InlineRun | None:
-        latest = next((run for run in reversed(self.runs.values()) if run.key == key), None) if key else None
-        return latest if latest and holds_key(latest) else None
+        runs = (run for run in reversed(self.runs.values()) if key and run.key == key and not run.key_wait)
+        return latest if (latest := next(runs, None)) and holds_key(latest) else None
 
     def give_up(self, run: InlineRun) -> None:
         if run.is_given_up and run.status == "failed":
@@ -86,7 +115,7 @@ class RunStore:
         run.links.chain.unread[:0] = filter(None, unused)
 
     def require_free_key(self, key: str | None) -> None:
-        if holder := self.find_holder(key):
+        if (holder := self.find_holder(key)) and not holder.key_wait:
             raise KeyTaken(holder, key)
 
     def list_rivals(self, run: InlineRun) -> list[InlineRun]:
@@ -94,25 +123,37 @@ class RunStore:
         return [each for each in self.open_runs if each.concurrency_key == run.concurrency_key]
 
     def add_run(
-        self, program: Program, key: str | None, links: RunLinks, validation: InputValidation
+        self,
+        program: Program,
+        key: str | None,
+        links: RunLinks,
+        validation: InputValidation,
+        key_wait: IfRunning | None = None,
     ) -> InlineRun:
-        self.require_free_key(key)
-        if (failed := self.find_failed_loop(key)) and failed.links.chain is not links.chain:
-            self.give_up(failed)
+        if not key_wait:
+            self.require_free_key(key)
+            if (failed := self.find_failed_loop(key)) and failed.links.chain is not links.chain:
+                self.give_up(failed)
         # The rules compare IDs to tell which of two runs is older.
         run_id = UUID(int=(len(self.runs) + 1) << 96 | uuid4().int >> 32)
-        current = self.definitions.get(program.definition.name, program.definition)
-        turn = (current if current.concurrency else program.definition).build_concurrency_key(program.input)
-        run = InlineRun(run_id, program, key, links, validation, self.world.now, turn)
+        turn = None if key_wait else self._build_concurrency_key(program)
+        run = InlineRun(run_id, program, key, links, validation, self.world.now, turn, key_wait)
         self.runs[str(run.id)] = run
         self.open_runs.append(run)
         return run
 
     def start_run(
-        self, program: Program, key: str | None, links: RunLinks, validation: InputValidation
+        self,
+        program: Program,
+        key: str | None,
+        links: RunLinks,
+        validation: InputValidation,
+        key_wait: IfRunning | None = None,
     ) -> InlineRun:
         """Like `add_run`, for a run that continues no other. If it repeats, it begins a chain."""
-        run = self.add_run(program, key, links, validation)
+        if not key_wait and (holder := self.find_holder(key)):
+            raise KeyTaken(holder, key)
+        run = self.add_run(program, key, links, validation, key_wait)
         if program.definition.repeat:
             run.links = replace(links, chain=InlineChain(run.id))
         return run

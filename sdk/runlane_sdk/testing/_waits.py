@@ -1,6 +1,7 @@
 """The waits, approvals, retests and `receive` steps of a test's runs."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any, Final
 
@@ -122,15 +123,9 @@ def send_value(
     is_for_key: bool = False,
 ) -> bool:
     """Give a `receive` step the value in a request, or queue it in a chain. Return False for a repetition."""
-    value = body["value"]
-    snapshot = body.get("snapshot")
     if not step.uses(WorkflowTool.RECEIVE):
         raise build_conflict(f"Step '{step.id}' receives no value.", "step.not_receive")
-    if errors := list_schema_errors(step.config.get("schema", {}), value, "value"):
-        detail = f"The value does not fit step '{step.id}'. Correct the listed fields."
-        raise ApiError(detail, status=422, code="step.value", fields=errors)
-    value = store(wrap(value))
-    sent = SentValue(step.id, body.get("key") or "", value, snapshot, start_request)
+    sent = replace(read_signal(step.id, step.config.get("schema", {}), body), start_request=start_request)
     is_new = (
         _queue_value(runs, run, run.links.chain, sent, is_for_key=is_for_key)
         if run.links.chain
@@ -141,11 +136,23 @@ def send_value(
     return is_new
 
 
+def read_signal(step_id: str, schema: Mapping[str, Any], body: Mapping[str, Any]) -> SentValue:
+    """Return the signal in a request, or raise `step.value`."""
+    if errors := list_schema_errors(schema, body["value"], "value"):
+        detail = f"The value does not fit step '{step_id}'. Correct the listed fields."
+        raise ApiError(detail, status=422, code="step.value", fields=errors)
+    return SentValue(step_id, body.get("key") or "", store(wrap(body["value"])), body.get("snapshot"))
+
+
+def require_key(sent: SentValue) -> None:
+    if not sent.key:
+        raise ApiError(KEY_REQUIRED, status=422, code="step.key")
+
+
 def _queue_value(
     runs: RunStore, run: InlineRun, chain: InlineChain, sent: SentValue, *, is_for_key: bool
 ) -> bool:
-    if not sent.key:
-        raise ApiError(KEY_REQUIRED, status=422, code="step.key")
+    require_key(sent)
     if chain.has_message(sent):
         return False
     if not (run.is_open or is_for_key):
@@ -172,6 +179,7 @@ def _give_value(run: InlineRun, step: InlineStep, sent: SentValue) -> bool:
             )
             raise build_conflict(detail, "step.undone")
     receive_value(run, step, Outcome(value=value, snapshot=sent.snapshot))
+    run.queue.record(sent)
     return True
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from uuid import UUID
 
 from runlane.work.kinds import ProcessLimits
-from runlane.work.runner.programs import load_application
+from runlane.work.runner.programs import check_values, load_application
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.task_steps import Runs, lanes
@@ -109,14 +109,19 @@ class Shop:
         for cached in folder.glob("__pycache__/*"):
             cached.unlink()
         program = await load_application(["shop"], folder, sys.executable, ProcessLimits(), "shop")
-        found = await self.runs.post(
-            "releases/check",
-            application="shop",
-            modules=["shop"],
-            workflows=[each.model_dump(mode="json") for each in program.workflows],
-            tasks={name: each.model_dump() for name, each in program.types.items()},
-        )
-        return list(found["stranded"])
+        code = {
+            "application": "shop",
+            "modules": ["shop"],
+            "workflows": [each.model_dump(mode="json") for each in program.workflows],
+            "tasks": {name: each.model_dump() for name, each in program.types.items()},
+        }
+        found = await self.runs.post("releases/check", **code)
+        if not found["to_read"]:
+            return list(found["stranded"])
+        values = await self.runs.post("releases/check/values", **code, run_ids=found["to_read"])
+        (file := folder / "runs.jsonl").write_text("".join(f"{json.dumps(run)}\n" for run in values["runs"]))
+        unreadable = await check_values(program, ProcessLimits(), file)
+        return [*found["stranded"], *(each | {"field": None} for each in unreadable)]
 
     async def roll_back(self, to: str) -> list[tuple[str | None, str | None]]:
         done = await self.runs.post("releases/rollback", application="shop", to=to)

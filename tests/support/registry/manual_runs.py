@@ -11,7 +11,7 @@ from runlane.db.connection import Connection
 from runlane.maintenance import compaction
 from runlane.registry.jobs.task_jobs import STOP_WAIT_S
 from runlane.registry.lifecycle.states import StepStatus
-from runlane.registry.runs import child_keys, concurrency, service, task_functions
+from runlane.registry.runs import child_keys, concurrency, key_waits, service, task_functions
 from runlane.registry.runs.advance import AdvanceRequest, AdvanceResult, Deadline
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.model import ClaimedItem
@@ -124,6 +124,7 @@ class Flow:
         run_id = UUID(self.id)
         await self._let_tasks_stop(conn)
         while True:
+            await key_waits.nudge_due_runs(conn)
             await concurrency.nudge_due_runs(conn)
             linked = [row["id"] for row in await conn.fetch(_LINKED_RUNS, self.others) if row["id"] != run_id]
             woken = [await self._wake(conn, each) for each in (run_id, *linked)]

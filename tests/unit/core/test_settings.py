@@ -35,7 +35,7 @@ def load(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Load:
 
 
 def test_there_are_few_settings() -> None:
-    assert len(Settings.model_fields) <= 72, "Use a constant, unless an operator would change the value."
+    assert len(Settings.model_fields) <= 73, "Use a constant, unless an operator would change the value."
 
 
 @pytest.mark.parametrize(
