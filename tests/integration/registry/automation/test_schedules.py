@@ -7,7 +7,7 @@ from uuid import UUID, uuid4
 
 import pytest
 from temporalio.api.workflowservice.v1 import ListScheduleMatchingTimesRequest
-from temporalio.client import ScheduleBackfill, ScheduleOverlapPolicy
+from temporalio.client import ScheduleActionExecutionStartWorkflow, ScheduleBackfill, ScheduleOverlapPolicy
 from temporalio.service import RPCError
 
 from runlane.core import names
@@ -99,6 +99,33 @@ async def test_temporal_fires_at_the_listed_times_except_in_a_skipped_hour(
         listed = timing.next_firings(start_at - timedelta(seconds=1), len(temporal_times) + 1)
         left_to_reconciliation = {datetime(2024, 3, 31, 1, 30, tzinfo=UTC)}
         assert {due_at for due_at in listed if due_at <= max(delivered)} - left_to_reconciliation == delivered
+
+
+async def test_temporal_starts_one_run_a_day_when_the_clocks_go_back(
+    schedule_harness: ScheduleHarness,
+) -> None:
+    harness = schedule_harness
+    schedule = await harness.create(cron="30 2 26-28 10 *", time_zone="Europe/Berlin", overlap="allow")
+    await harness.relay()
+    handle = harness.client.get_schedule_handle(names.schedule_id(UUID(schedule)))
+    # The server's clock cannot be set, so its scheduler replays these days.
+    days = datetime(2024, 10, 25, tzinfo=UTC), datetime(2024, 10, 29, tzinfo=UTC)
+
+    async def has_fired() -> bool:
+        info = (await handle.describe()).info
+        for action in info.recent_actions:
+            assert isinstance(action.action, ScheduleActionExecutionStartWorkflow)
+            await harness.client.get_workflow_handle(action.action.workflow_id).result()
+        return any(action.scheduled_at.day == 28 for action in info.recent_actions)
+
+    async with run_firing_worker(harness):
+        await handle.backfill(ScheduleBackfill(*days, overlap=ScheduleOverlapPolicy.ALLOW_ALL))
+        await until(has_fired)
+
+    runs = (await harness.caller.http.get("/v1/runs")).json()["items"]
+    assert sorted(datetime.fromisoformat(run["scheduled_at"]) for run in runs) == [
+        datetime(2024, 10, day, hour, 30, tzinfo=UTC) for day, hour in ((26, 0), (27, 0), (28, 1))
+    ]
 
 
 async def test_firings_are_recorded_once_under_their_scheduled_time(
