@@ -404,12 +404,19 @@ async def _check_work_queue(site: Installation) -> str:
         if each.is_loaded
         else f"No queue worker takes the due items of {each.kind}, in the queue {each.queue}."
         for each in site.snapshot.unclaimed_kinds
+        if not each.is_left_alone
+    ]
+    problems += [
+        f"The due items of {each.kind} wait for the current release, but only a replaced one has a worker. "
+        "Start a worker of the current release, or roll back."
+        for each in site.snapshot.unclaimed_kinds
+        if each.is_left_alone
     ]
     remedy = "Start `runlane worker queue` with their handlers (--app) and queue (--queue), or cancel them."
     if any(each.kind in BUILT_IN for each in site.snapshot.unclaimed_kinds):
         remedy = "Start `runlane worker queue` without --app, which runs Runlane's own tasks."
     _fail_if_any([*problems, *unclaimed], remedy if unclaimed else "")
-    return "Every due item has a worker."
+    return "No item has waited a minute for a worker that serves its task."
 
 
 async def _unless_busy(check: Callable[[Installation], Awaitable[str]], site: Installation) -> str:

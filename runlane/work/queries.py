@@ -559,16 +559,18 @@ def _min_uuid7(moment: datetime) -> UUID:
 _SERVING: Final = f"""SELECT FROM work_kinds k
   WHERE k.name = due.kind AND k.live_until > statement_timestamp()
     AND {serves_sql("k", "due.workspace_id")}"""
+_HAS_QUEUE: Final = "(k.lanes = '{}' OR due.lane = ANY (k.lanes))"
 
 # Runlane's own worker registers no kinds, so any running item of a built-in kind stands for it.
 _UNCLAIMED_KINDS: Final = f"""
-SELECT DISTINCT due.kind, due.lane AS queue, EXISTS ({_SERVING}) AS is_loaded
+SELECT DISTINCT due.kind, due.lane AS queue, EXISTS ({_SERVING}) AS is_loaded,
+  EXISTS ({_SERVING} AND {_HAS_QUEUE}) AS is_left_alone
 FROM (
-  SELECT DISTINCT w.workspace_id, w.kind, w.lane FROM work_items w
+  SELECT DISTINCT w.workspace_id, w.kind, w.lane, w.refused_by FROM work_items w
   WHERE {runnable_sql("w")} AND greatest(w.run_after, w.created_at) < statement_timestamp() - $1::interval
     AND {find_pause_sql("w")} IS NULL
 ) due
-WHERE NOT EXISTS ({_SERVING} AND (k.lanes = '{{}}' OR due.lane = ANY (k.lanes)))
+WHERE NOT EXISTS ({_SERVING} AND {_HAS_QUEUE} AND NOT {is_left_alone_sql("k.worker", "due")})
   AND NOT (due.kind = ANY ($2::text[]) AND EXISTS (
     SELECT FROM work_items w
     WHERE {running_sql("w")} AND w.lease_expires_at > statement_timestamp() AND w.kind = ANY ($2)))
@@ -581,7 +583,9 @@ class UnclaimedKind:
     kind: str
     queue: str
     is_loaded: bool
-    """Whether a live worker has the kind, but does not serve this queue."""
+    """Whether a live worker has the kind, but does not take these items."""
+    is_left_alone: bool
+    """Whether only workers of replaced releases serve it, which leave it to the current release."""
 
 
 async def find_unclaimed_kinds(conn: Connection, due_for: timedelta) -> list[UnclaimedKind]:
