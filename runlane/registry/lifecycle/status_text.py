@@ -32,7 +32,7 @@ _MAX_NAMES: Final = 5
 _NUMBER: Final = re.compile(r"-?[\d,]+(\.\d+)?")
 """An element that would read as a count."""
 _CANCELLATIONS: Final = {
-    CancelOutcome.PENDING: "Cancellation requested. It may be too late if the running tasks succeed.",
+    CancelOutcome.PENDING: "Cancellation requested. It may be too late if the running attempts succeed.",
     CancelOutcome.TOO_LATE: "Cancellation was requested too late to stop the run.",
 }
 
@@ -301,7 +301,7 @@ def describe_step(step: StepState, run: RunState) -> StatusLine:
 
 
 def _describe_premature_undo(undo: StepState, run: RunState) -> StatusLine:
-    text = f"This compensation began before a task of step {undo.undoes} succeeded late."
+    text = f"This compensation began before an attempt of step {undo.undoes} succeeded late."
     if run.has_successor and undo.step_id not in run.owed_undos:
         return StatusLine(DisplayStatus(undo.status.value), f"{text} A rerun has taken it over.")
     when = "Once the run has ended, rerun" if run.status is RunStatus.RUNNING else "Rerun"
@@ -320,7 +320,7 @@ def _add_undo(line: StatusLine, step: StepState, undo: StepState, run: RunState)
     if undo.is_too_early:
         return line.add(f"The compensation {undo.step_id} came too early.")
     if undo.is_partial and undo.status is StepStatus.COMPLETED and not undo.had_nothing_to_undo:
-        leftovers = "jobs with an unknown outcome were"
+        leftovers = "attempts with an unknown outcome were"
         if step.tool_id == WorkflowTool.RECEIVE:
             leftovers = "unused signal was" if undo.total <= 1 else "unused signals were"
         return line.add(f"The {leftovers} compensated by {undo.step_id}.")
@@ -331,7 +331,7 @@ def _add_undo(line: StatusLine, step: StepState, undo: StepState, run: RunState)
     elif undo.status is StepStatus.COMPLETED:
         line = line.add(f"Later compensated by {undo.step_id}.")
         if skipped := undo.counts.get(JobStatus.SKIPPED):
-            line = line.add(f"{skipped:,} of {undo.total:,} jobs needed no compensation.")
+            line = line.add(f"{skipped:,} of {undo.total:,} elements needed no compensation.")
     elif undo.status is StepStatus.RUNNING:
         return line.add(f"{_describe_extent(undo)} yet: {undo.step_id} is in progress.")
     elif undo.status in UNSUCCESSFUL:
@@ -378,7 +378,7 @@ def _describe_open_step(step: StepState) -> StatusLine:
     else:
         line = describe_job(step.job)
     if step.is_cancelling:
-        line = line.add("The step was cancelled and is waiting for its running tasks to finish.")
+        line = line.add("The step was cancelled and is waiting for its running attempts to finish.")
     if step.is_paused:
         return replace(line, status=DisplayStatus.PAUSED, text=f"Paused. {line.text}")
     if step.warning and not (step.job and step.job.warning):
@@ -450,7 +450,7 @@ def _describe_ended_step(step: StepState, run: RunState) -> StatusLine:
         return StatusLine(
             DisplayStatus.PARTLY_FAILED if job.status is JobStatus.FAILED else status, line.text
         )
-    ending = " after its task had completed" if job.status is JobStatus.COMPLETED else ""
+    ending = " after its attempt had succeeded" if job.status is JobStatus.COMPLETED else ""
     return StatusLine(status, f"{status.capitalize()}{ending}.")
 
 
@@ -533,7 +533,7 @@ def _describe_open_job(job: JobState) -> StatusLine:
         line = StatusLine(DisplayStatus.RUNNING, _explain(text, describe_progress(job.progress)))
     elif job.due_at and job.is_snoozed:
         times = "once" if job.snoozes == 1 else f"{job.snoozes:,} times"
-        text = f"The task asked to run again at {format_time(job.due_at)} (snoozed {times})."
+        text = f"The step asked to run again at {format_time(job.due_at)} (snoozed {times})."
         return StatusLine(DisplayStatus.SNOOZED, text, job.due_at)
     elif job.due_at and job.failures:
         limit = f" of {job.last_attempt}" if job.last_attempt else ""
@@ -548,7 +548,7 @@ def _describe_open_job(job: JobState) -> StatusLine:
         text = f"Attempt {attempt} is queued" if attempt > 1 else "Queued"
         is_explained = job.warning or job.wait_reason
         if job.limits and not is_explained:
-            text += f" until a worker is free and the task's limits allow it: {'; '.join(job.limits)}"
+            text += f" until a worker is free and the step's limits allow it: {'; '.join(job.limits)}"
         elif not is_explained:
             text += " until a worker is free"
         line = StatusLine(DisplayStatus.QUEUED, f"{text}.")

@@ -37,7 +37,7 @@ async def test_snoozed_step_is_not_shown_as_failing(flow: Flow) -> None:
         assert len(listed.json()["items"]) == count
     async with signed_in(flow.runs.api, flow.runs.caller.workspace_id) as console:
         assert "snoozed" in text_of(await console.open("/work-items?kind=steps.echo")).lower()
-        assert "The task asked to run again at" in text_of(await console.open(f"/runs/{flow.id}/steps/poll"))
+        assert "The step asked to run again at" in text_of(await console.open(f"/runs/{flow.id}/steps/poll"))
 
     assert (await flow.post("steps/poll/retry")).is_success
     await flow.queue.fail((await flow.claim())[0].ref, transient=True)
