@@ -25,6 +25,7 @@ from api.console.project_routes import PERSONAL_ROUTES
 from api.console.rendering import get_path, read_values, redirect, render, serve_static
 from api.console.routing import ROUTES, ConsoleRoute, Context, Deferred, find_parent
 from api.console.sign_in import ask_to_sign_in, finish_oidc, sign_in, start_oidc
+from api.console.uploads import require_content
 from api.dependencies import Access, get_resources
 from api.middleware import SecurityHeadersMiddleware, get_request_id
 from api.notifications.routes import count_unread_notifications
@@ -176,6 +177,7 @@ async def _submit_upload(route: ConsoleRoute, context: Context, form: Form, body
     refusal: Refused = forms.invalid_fields({"file": "Choose a file."})
     if getattr(context.request.state, "has_file", False):
         try:
+            await require_content(context.request)
             return _finish(context, form, await _apply(form, body))
         except Refused as error:
             refusal = error
@@ -223,8 +225,8 @@ async def _show_form(
         fields=fields,
         # The user must type the confirmation, so a link cannot prefill it.
         values={**context.values, "_typed": []},
-        error=scrub_text(error.detail) if error else "",
-        errors={name: scrub_text(message) for name, message in errors.items()},
+        error=forms.name_fields(scrub_text(error.detail), fields) if error else "",
+        errors={name: forms.name_fields(scrub_text(message), fields) for name, message in errors.items()},
         remedy=error and _REMEDIES.get(error.code),
         is_valid=request.method == "POST" and not error,
         back=_return_path(context),

@@ -140,7 +140,7 @@ class Lines:
 
 @dataclass(frozen=True)
 class Prose:
-    """A table cell with a sentence, which wraps onto three lines even if the other cells do not."""
+    """A table cell with a sentence, in smaller type."""
 
     text: str
 
@@ -225,6 +225,7 @@ class Table(Block):
     has_export: bool = True
     actions: Callable[[Any], Sequence[str]] | None = None
     wrap: bool = False
+    """Whether to show long texts unfolded, and times as dates."""
     anchor: str = ""
     """The fragment of a URL that scrolls to the table."""
 

@@ -27,6 +27,13 @@ MAX_UNTYPED_COUNT: Final = 1_000
 """An action on more rows than this is confirmed by typing their number."""
 
 _NAIVE_TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+")
+_FLAG: Final = re.compile(
+    r"`runlane [^`]*`|'[^' ]*'"  # A whole command stays, and so does a value that a user has entered.
+    r"| \(--(?P<aside>[a-z-]+)[^)]*\)|`--(?P<quoted>[a-z-]+)[^`]*`|(?<= )--(?P<bare>[a-z-]+)"
+)
+_FLAG_FIELDS: Final = {"from": "from_step", "pivot": "pivots", "yes": "confirmed"}
+"""The fields whose names differ from those of their flags."""
+_INPUT_HINT: Final = re.compile(r"\. `--input [^`]*` gives JSON")
 _INPUT_TYPES: Final = {
     "boolean": "checkbox",
     "integer": "number",
@@ -240,9 +247,26 @@ def assign_errors(fields: Sequence[Field], errors: Mapping[str, str]) -> dict[st
         nested = re.fullmatch(r"input\.([^.]+)\.(.+)", path)  # Within the JSON text of one input.
         if nested and (name := f"input_{nested[1]}") in names:
             assigned[name] = f"{nested[2]}: {message}"
+        elif path.startswith("input.") and "input" in names:
+            line = f"{path.removeprefix('input.')}: {message}"
+            assigned["input"] = "\n".join(filter(None, (assigned.get("input"), line)))
         else:
             assigned[find_field(path)] = message
     return assigned
+
+
+def name_fields(message: str, fields: Sequence[Field]) -> str:
+    """Replace the CLI flags in a message that the API also returns with the labels of a form's fields."""
+    labels = {field.name: field.label for field in fields if field.kind != "hidden"}
+
+    def rename(match: re.Match[str]) -> str:
+        flag = match["aside"] or match["quoted"] or match["bare"] or ""
+        label = labels.get(_FLAG_FIELDS.get(flag, flag.replace("-", "_")))
+        if not label:
+            return match[0]
+        return "" if match["aside"] else f"“{label}”"
+
+    return _FLAG.sub(rename, _INPUT_HINT.sub("", message))
 
 
 class Versioned(RequestModel):

@@ -4,16 +4,23 @@ A field that is left empty is not sent. A default is filled in, so a field that 
 """
 
 import json
+import operator
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from decimal import Decimal, InvalidOperation
+from itertools import islice
 from typing import Any, Final
+
+import pydantic
+from pydantic import BaseModel
 
 from api.console.formatting import humanize
 from api.console.forms import Field, invalid_fields
 from runlane.registry.definitions.model import Definition
 from runlane_sdk._engine.definitions.inputs import MAX_INPUTS
 from runlane_sdk._values.json_limits import find_unstorable
+from runlane_sdk._values.validation import MAX_ERRORS
 
 Schema = Mapping[str, Any]
 
@@ -24,6 +31,22 @@ _MAX_BRANCHES: Final = 10
 _EXAMPLES: Final = {"date-time": "2030-01-31T18:00:00Z", "time": "18:00:00Z", "duration": "PT30M"}
 _EMPTY_VALUES: Final = {"string": "", "integer": 0, "number": 0, "boolean": False}
 _LABELS: Final = {"true": "Yes", "false": "No", "null": "None", '""': "Empty"}
+_BOUNDS: Final = {
+    "minimum": (operator.ge, "at least"),
+    "exclusiveMinimum": (operator.gt, "greater than"),
+    "maximum": (operator.le, "at most"),
+    "exclusiveMaximum": (operator.lt, "less than"),
+}
+_DECIMAL: Final = "x-decimal"
+"""The keyword under which a simplified schema keeps the rules of a `Decimal`."""
+
+AS_TYPED: Final = Field(
+    "as_typed",
+    "Send numbers as typed",
+    "For a workflow that also takes other text where this form expects a number.",
+    is_advanced=True,
+)
+"""The schema of a `Decimal` is also that of `float | str`, and does not show a validator that parses text."""
 
 
 @dataclass(frozen=True)
@@ -80,6 +103,8 @@ class RunInputField:
         return "date" if self.schema.get("format") == "date" else "text"
 
     def _describe_format(self) -> str:
+        if _DECIMAL in self.schema:
+            return "A number, such as 12.50."
         if self._type not in _EMPTY_VALUES:
             return f"JSON, such as `{_to_json(self.example)}`."
         if example := _EXAMPLES.get(str(self.schema.get("format"))):
@@ -158,6 +183,14 @@ def fill_input_fields(
     return filled if values.keys() <= {each.name for each in fields} else None
 
 
+def build_input_model[ModelT: BaseModel](base: type[ModelT], fields: Sequence[RunInputField]) -> type[ModelT]:
+    """Add the fields to a form's model. It ignores their texts, which are for `read_input`."""
+    declared: dict[str, Any] = {
+        each.field_name: (str | None, pydantic.Field(None, exclude=True)) for each in fields
+    }
+    return pydantic.create_model(base.__name__, __base__=base, **declared) if declared else base
+
+
 def read_input(fields: Sequence[RunInputField], get_text: Callable[[str], str]) -> dict[str, object]:
     """Return the input that a form's texts stand for, or raise `Invalid` with a message for each bad one."""
     values: dict[str, object] = {}
@@ -170,6 +203,57 @@ def read_input(fields: Sequence[RunInputField], get_text: Callable[[str], str]) 
     if errors:
         raise invalid_fields(errors)
     return values
+
+
+def list_number_options(definition: Definition) -> list[Field]:
+    """Return the field that turns `check_decimals` off, if the input can have a `Decimal`."""
+
+    def has_decimal(node: object) -> bool:
+        if isinstance(node, dict):
+            is_union = isinstance(node.get("anyOf") or node.get("type"), list)
+            return (is_union and _DECIMAL in _simplify(node, {})) or has_decimal(list(node.values()))
+        return isinstance(node, list) and any(map(has_decimal, node))
+
+    return [AS_TYPED] if has_decimal(definition.input_schema) else []
+
+
+def check_decimals(definition: Definition, values: Mapping[str, object]) -> None:
+    """Raise `Invalid` for each `Decimal` that the worker would refuse. Its schema admits any text."""
+    root = definition.input_schema or {}
+    if errors := dict(islice(_find_bad_decimals(values, root, root, "input"), MAX_ERRORS)):
+        raise invalid_fields(errors)
+
+
+def _find_bad_decimals(value: object, schema: object, root: Schema, path: str) -> Iterator[tuple[str, str]]:
+    simple = _simplify(schema, root)
+    if not simple:
+        return
+    if isinstance(value, Mapping):
+        for name, each in value.items():
+            rules = simple.get("properties", {}).get(name, simple.get("additionalProperties"))
+            yield from _find_bad_decimals(each, rules, root, f"{path}.{name[:64]}")
+    elif isinstance(value, list):
+        first = simple.get("prefixItems", [])
+        for index, each in enumerate(value):
+            rules = first[index] if index < len(first) else simple.get("items")
+            yield from _find_bad_decimals(each, rules, root, f"{path}.{index}")
+    elif (
+        isinstance(value, str) and _DECIMAL in simple and (problem := _judge_decimal(value, simple[_DECIMAL]))
+    ):
+        yield path, problem
+
+
+def _judge_decimal(text: str, rules: Schema) -> str | None:
+    try:
+        number = Decimal(text)
+    except InvalidOperation:
+        number = Decimal("NaN")
+    if not number.is_finite():
+        return f"{text!r:.64} is not a number. Write it like 1234.50, without commas."
+    for keyword, (is_within, words) in _BOUNDS.items():
+        if keyword in rules and not is_within(number, Decimal(str(rules[keyword]))):
+            return f"Enter a number that is {words} {str(rules[keyword]).removesuffix('.0')}."
+    return None
 
 
 def _simplify(schema: object, root: Schema, depth: int = 0) -> Schema:
@@ -192,7 +276,7 @@ def _simplify(schema: object, root: Schema, depth: int = 0) -> Schema:
         return {**_simplify(others[0], root, depth + 1), **own}
     # Pydantic describes a `Decimal` like this. Only a text keeps all of its digits.
     is_decimal = [isinstance(each, dict) and each.get("type") for each in others] == ["number", "string"]
-    return own | {"type": "string" if is_decimal else None}
+    return own | ({"type": "string", _DECIMAL: others[0]} if is_decimal else {"type": None})
 
 
 def _build_example(schema: object, root: Schema, depth: int = 0) -> object:
@@ -205,7 +289,7 @@ def _build_example(schema: object, root: Schema, depth: int = 0) -> object:
     if simple.get("type") == "object":
         properties = [] if is_deep else list(simple.get("properties", {}).items())[:_MAX_BRANCHES]
         return {name: _build_example(each, root, depth + 1) for name, each in properties}
-    return _EMPTY_VALUES.get(str(simple.get("type")), "text")
+    return "12.50" if _DECIMAL in simple else _EMPTY_VALUES.get(str(simple.get("type")), "text")
 
 
 def _to_json(value: object) -> str:

@@ -44,6 +44,11 @@ def absolute_time(moment: datetime) -> str:
     return f"{to_local(moment):%Y-%m-%d %H:%M:%S %Z}"
 
 
+def format_scheduled(moment: datetime, zone: str) -> str:
+    """Format a scheduled time in its schedule's zone, in which its date names the day that a run is for."""
+    return f"{moment.astimezone(ZoneInfo(zone)):%Y-%m-%d %H:%M %Z}"
+
+
 def localize_times(sentence: str) -> str:
     """Convert the times in a sentence that the API also returns, which has them in UTC."""
 

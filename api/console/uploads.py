@@ -1,8 +1,10 @@
 """Reading of forms that include a file."""
 
 import asyncio
+import codecs
 import shutil
 from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from pathlib import Path
 from typing import IO, Final
 
@@ -10,6 +12,7 @@ from fastapi import Request
 from python_multipart.exceptions import FormParserError
 from starlette.formparsers import MultiPartException, MultiPartParser
 
+from api.console.forms import invalid_fields
 from runlane.core.errors import Refused
 
 _CHUNK_BYTES: Final = 256 * 1024
@@ -44,6 +47,15 @@ async def read_upload(request: Request) -> dict[str, list[str]]:
     finally:
         await form.close()
     return values
+
+
+async def require_content(request: Request) -> None:
+    """Raise `Invalid` if the uploaded file is blank. Only a script has a reason to send one."""
+    async with aclosing(_read(request.state.body_path)) as chunks:
+        async for chunk in chunks:
+            if chunk.removeprefix(codecs.BOM_UTF8).strip():
+                return
+    raise invalid_fields({"file": "The file is empty. Choose another one."})
 
 
 async def _read(path: Path) -> AsyncGenerator[bytes]:

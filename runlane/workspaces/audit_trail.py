@@ -1,11 +1,12 @@
-"""Search and export of a workspace's audit log, with the names of its actors."""
+"""Export of a workspace's audit log, and the names of its actors and subjects."""
 
 import csv
 import io
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from dataclasses import asdict, dataclass, fields
 from datetime import datetime
 from functools import partial
+from itertools import batched
 from typing import Final, Literal
 from uuid import UUID, uuid4
 
@@ -20,31 +21,28 @@ from runlane.core import names
 from runlane.core.csv_cells import csv_cell
 from runlane.core.errors import Invalid
 from runlane.core.offload import run_in_thread
-from runlane.db import query
+from runlane.db import query, tables
 from runlane.db.connection import Connection, encode_json
-from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import api_keys, audit_events, members
 from runlane.workspaces.issuers import select_names
 
 _EXPORT_PAGE_SIZE: Final = 1_000
-_ORDERS: Final[Orders] = {"recorded_at": (audit_events.c.audit_id,)}
+_NAMES: Final = {
+    "api_key": api_keys.c.name,
+    "definition": tables.workflow_definitions.c.name,
+    "integration": tables.integrations.c.name,
+    "member": members.c.subject,
+    "network": tables.internal_networks.c.name,
+    "notification-rule": tables.notification_rules.c.name,
+    "permission-group": tables.permission_groups.c.name,
+    "project": tables.projects.c.name,
+    "schedule": tables.schedules.c.name,
+    "source": tables.sources.c.name,
+    "worker": tables.workers.c.name,
+}
+"""The column that names each kind of subject."""
 
 type ExportFormat = Literal["csv", "ndjson"]
-
-
-@dataclass(frozen=True, slots=True)
-class AuditFilter:
-    """Filters for searching the audit log. A field that is None matches every record.
-
-    `action` matches the start of a record's action or event type. `actor` is a member's or API key's name,
-    and also matches the records of credentials that they issued.
-    """
-
-    action: str | None = None
-    actor: str | None = None
-    subject: str | None = None
-    since: datetime | None = None
-    until: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +62,10 @@ class AuditRecord:
     data: dict[str, object]
 
 
-async def list_records(
-    conn: Connection, workspace_id: UUID, filters: AuditFilter, page: PageRequest
-) -> Page[AuditRecord]:
-    """Return a page of the workspace's audit log, newest first. Archived records are not included."""
-    # Uses the index audit_events_list.
+async def _load_records(
+    conn: Connection, workspace_id: UUID, sequences: Sequence[int], action_prefix: str | None
+) -> list[AuditRecord]:
+    # Uses the index audit_events_bus.
     events = audit_events.c
     actors = union_all(
         *(
@@ -83,26 +80,15 @@ async def list_records(
     actor = func.coalesce(name, events.actor_id)
     issuers = func.string_to_array(events.actor_issuers, " ")
     via = func.nullif(func.array_to_string(select_names(events.workspace_id, issuers), ", "), "")
-    conditions = [events.workspace_id == workspace_id]
-    if filters.action is not None:
-        conditions.append(
-            or_(*(c.startswith(filters.action, autoescape=True) for c in (action, events.type)))
-        )
-    if filters.actor is not None:
-        named = select(actors.c.id).where(actors.c.name == filters.actor)
-        conditions.append(
-            events.actor_id.in_(named) | issuers.bool_op("&&")(func.array(named.scalar_subquery()))
-        )
-    if filters.subject is not None:
-        conditions.append(events.subject == filters.subject)
-    if filters.since is not None:
-        conditions.append(events.occurred_at >= filters.since)
-    if filters.until is not None:
-        conditions.append(events.occurred_at < filters.until)
+    conditions = [events.workspace_id == workspace_id, query.any_of(events.bus_seq, sequences)]
+    if action_prefix is not None:
+        conditions.append(or_(*(c.startswith(action_prefix, autoescape=True) for c in (action, events.type))))
     columns = query.columns(
         audit_events, AuditRecord, sequence=events.bus_seq, action=action, actor=actor, via=via
     )
-    return await fetch_page(conn, select(*columns).where(*conditions), _ORDERS, page, AuditRecord)
+    return await query.fetch_all(
+        conn, select(*columns).where(*conditions).order_by(events.bus_seq), AuditRecord
+    )
 
 
 async def name_actors(conn: Connection, workspace_id: UUID, ids: Sequence[str]) -> dict[str, str]:
@@ -111,28 +97,47 @@ async def name_actors(conn: Connection, workspace_id: UUID, ids: Sequence[str]) 
     return dict(zip(ids, await query.fetch_value(conn, statement), strict=True))
 
 
+async def name_subjects(conn: Connection, workspace_id: UUID, subjects: Collection[str]) -> dict[str, str]:
+    """Return the names of those subjects, such as `member/ID`, that have one."""
+    found: dict[str, str] = {}
+    for kind, name in _NAMES.items():
+        keys = (each.removeprefix(f"{kind}/") for each in subjects)
+        if ids := [UUID(key) for key in keys if names.is_uuid(key)]:
+            row = name.table.c
+            statement = select(row.id, name).where(
+                row.workspace_id == workspace_id, query.any_of(row.id, ids)
+            )
+            found |= {f"{kind}/{each[0]}": each[1] for each in await query.fetch_records(conn, statement)}
+    return found
+
+
 async def export_records(
-    conn: Connection, workspace_id: UUID, filters: AuditFilter, file_format: ExportFormat, actor: Actor
+    conn: Connection,
+    workspace_id: UUID,
+    sequences: Sequence[int],
+    action_prefix: str | None,
+    file_format: ExportFormat,
+    actor: Actor,
 ) -> AsyncIterator[bytes]:
-    """Yield the matching records as parts of a UTF-8 file, oldest first, and then publish `audit.exported`.
+    """Yield records as parts of a UTF-8 file, oldest first, and then publish `audit.exported`.
+
+    Args:
+        sequences: The sequence numbers of the events.
+        action_prefix: Keeps only the records whose action or event type starts with this.
 
     Raises:
         Invalid: `audit.empty` if no record matches.
     """
     count = 0
     times: list[datetime] = []
-    cursor = None
-    while True:
-        request = PageRequest(_EXPORT_PAGE_SIZE, cursor, "recorded_at")
-        page = await list_records(conn, workspace_id, filters, request)
-        yield await run_in_thread(
-            workspace_id, partial(_encode, page.items, file_format, has_header=not count)
-        )
-        count += len(page.items)
-        times = sorted([*times, *(record.occurred_at for record in page.items)])
-        del times[1:-1]
-        if (cursor := page.next) is None:
-            break
+    for batch in batched(sorted(sequences), _EXPORT_PAGE_SIZE, strict=False):
+        if records := await _load_records(conn, workspace_id, batch, action_prefix):
+            yield await run_in_thread(
+                workspace_id, partial(_encode, records, file_format, has_header=not count)
+            )
+            count += len(records)
+            times = sorted([*times, *(record.occurred_at for record in records)])
+            del times[1:-1]
     if not count:
         raise Invalid(
             "No events match, so there is nothing to export. Remove a filter or choose a longer period.",

@@ -32,10 +32,10 @@ _DECISIONS: Final[dict[Decision | None, str]] = {
     Decision.CLOSED: "Private: must be closed",
 }
 _PORT_COLUMNS: Final = (
-    Column("Standing", lambda row: Status(row.standing)),
+    Column("Standing", lambda row: Status(row.standing), "s"),
     Column("Port", lambda row: Link(format_endpoint(row.host, row.port), f"/inventory/services/{row.id}")),
-    Column("Service", lambda row: Lines(row.service, row.title), "s"),
-    Column("Site", lambda row: _ACCESS.get(row.access)),
+    Column("Service", lambda row: Lines(row.service, row.title)),
+    Column("Site", lambda row: _ACCESS.get(row.access), "s"),
     Column("Decision", lambda row: _DECISIONS.get(row.decision), "s"),
 )
 _CHOICES: Final = {
@@ -93,7 +93,7 @@ async def show_exposure(context: Context) -> View:
         found.items,
         _PORT_COLUMNS,
         title="Open ports",
-        note="A decision changes only that host, and takes precedence over the declarations.",
+        note="Select ports to accept them or mark them private. That overrides the declarations for them.",
         empty="No open port was found.",
         bulk=[f"{PATH}/{choice}" for choice in _CHOICES],
     )

@@ -1,7 +1,7 @@
 """Console pages for events and what they caused, and the export of the audit log."""
 
 from collections.abc import Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 from uuid import UUID
@@ -30,24 +30,28 @@ from api.console.components import (
 from api.console.export import spool
 from api.console.formatting import humanize, with_query
 from api.console.forms import Field, Form
-from api.console.pages.lanes import load_lane_alerts
+from api.console.pages.lanes import load_lane_alerts, warn_if_behind
 from api.console.pages.run_list import link_run
-from api.console.routing import Context, action, page
+from api.console.routing import EXPORT_PAGE_SIZE, Context, action, find_route, page
 from api.console.time_zones import absolute_time
+from api.dependencies import PageQuery
 from api.events import routes as rest
-from api.events.schemas import EventDetail, EventsQuery, Subject, TracedEvent
-from api.schemas import Name, RequestModel, Timestamp
+from api.events.schemas import EventDetail, EventsQuery, TracedEvent
+from api.schemas import Name
 from runlane.alerts.messages.model import get_subject_path
 from runlane.bridge.bus.queries import EventSearch
 from runlane.bridge.bus.reactions import Reaction, ReactionKind
+from runlane.bridge.events import Lane
 from runlane.bridge.events.catalog import LEAVES
 from runlane.core import names
 from runlane.core.event_text import name_event, summarize_event
+from runlane.db.pagination import PageRequest
+from runlane.inventory.event_filters import search_events
 from runlane.registry.inspection.event_subjects import find_runs_of_items, name_hosts
 from runlane.registry.inspection.queries import get_run_summary, get_runs
 from runlane.workspaces import audit_trail
 from runlane.workspaces.api_keys import Permission
-from runlane.workspaces.audit_trail import AuditFilter, ExportFormat
+from runlane.workspaces.audit_trail import ExportFormat
 from runlane_sdk.event_filter import is_emitted
 
 _REACTION_PAGES: Final = {
@@ -79,6 +83,10 @@ _HOST_FIELDS: Final = {
 }
 """The fields of an event that lead to a host. A later one is more exact."""
 _JOB_TYPES: Final = [name for name in LEAVES if name.startswith(("job.", "work_item."))]
+_COMMON_FILTERS: Final = ("search", "actor", "subject", "since", "until")
+_EXPORT_FILTERS: Final = [
+    name for name in EventsQuery.model_fields if name not in (*PageQuery.model_fields, "audited", "run")
+]
 
 
 class EventListQuery(EventsQuery):
@@ -95,17 +103,9 @@ class EventListQuery(EventsQuery):
         return replace(super().conditions, except_types=_JOB_TYPES if is_hidden else None)
 
 
-class ExportForm(RequestModel):
+class ExportForm(EventsQuery):
     format: ExportFormat = "csv"
     action: Name | None = pydantic.Field(None, description="An action or its start, such as `run.cancel`.")
-    actor: Name | None = pydantic.Field(None, description="The name of a member or API key.")
-    subject: Subject | None = None
-    since: Timestamp | None = None
-    until: Timestamp | None = None
-
-    @property
-    def filters(self) -> AuditFilter:
-        return AuditFilter(self.action, self.actor, self.subject, self.since, self.until)
 
 
 def subject_link(subject: str) -> Link:
@@ -114,7 +114,8 @@ def subject_link(subject: str) -> Link:
     If the resource has no console page, its name is shown without a link.
     """
     kind, resource_id, *_ = f"{subject}/".split("/")
-    return Link(f"{humanize(kind)} …{resource_id[-8:]}", get_subject_path(subject))
+    name = f"…{resource_id[-8:]}" if names.is_uuid(resource_id) else resource_id
+    return Link("Workspace" if kind == "workspace" else f"{humanize(kind)} {name}", get_subject_path(subject))
 
 
 def _link_reaction(reaction: Reaction) -> Link:
@@ -185,6 +186,26 @@ async def _link_hosts(context: Context, events: Sequence[TracedEvent]) -> dict[i
     }
 
 
+async def _link_named(context: Context, events: Sequence[TracedEvent]) -> dict[int, Link]:
+    """Link the subjects that have a name, such as members, by sequence number."""
+
+    def may_see(subject: str) -> bool:
+        route = find_route(get_subject_path(subject))
+        is_actor = subject.startswith(("member/", "api_key/"))  # The list names those anyway.
+        return is_actor or bool(route and route.allows(context.access.principal))
+
+    subjects = set(filter(may_see, {event.subject for event in events}))
+    known = await audit_trail.name_subjects(context.access.conn, context.access.workspace_id, subjects)
+    return {
+        each.sequence: Link(
+            f"{humanize(each.subject.partition('/')[0])} {known[each.subject]}",
+            get_subject_path(each.subject),
+        )
+        for each in events
+        if each.subject in known
+    }
+
+
 def _collect_ids(events: Sequence[TracedEvent], field: str) -> dict[int, UUID]:
     texts = {event.sequence: str(event.data.get(field)) for event in events}
     return {sequence: UUID(text) for sequence, text in texts.items() if names.is_uuid(text)}
@@ -196,10 +217,13 @@ async def _load_columns(
     actors = await _describe_actors(context, events)
     runs = await _link_runs(context, events)
     hosts = await _link_hosts(context, events)
+    named = await _link_named(context, events)
 
     def describe_subject(event: TracedEvent) -> Lines:
         links = [link for link in (hosts.get(event.sequence), runs.get(event.sequence)) if link]
-        subject = links[0] if links else _link_subject(event) or "Your application"
+        subject = (
+            links[0] if links else named.get(event.sequence) or _link_subject(event) or "Your application"
+        )
         actor = actors.get(event.sequence)
         return Lines(subject, [*links[1:], *([f"by {actor}"] if actor else [])])
 
@@ -236,9 +260,7 @@ async def list_events(context: Context) -> View:
     if run:
         tabs = run_tabs(run.id, is_scan=run.is_scan)
         return View(f"Events of {run.name}", blocks, badges=[run.key], tabs=tabs, is_live=is_live)
-    export = with_query(
-        "/events/export", **{name: context.values.get(name) for name in asdict(AuditFilter())}
-    )
+    export = with_query("/events/export", **{name: context.values.get(name) for name in _EXPORT_FILTERS})
     return View("Events", blocks, actions=[export], is_live=is_live)
 
 
@@ -256,7 +278,8 @@ async def _show(context: Context, event: EventDetail) -> View:
     name = name_event(event.type, event.data)
     pattern = name if is_emitted(name) else event.type
     run = (await _link_runs(context, [event])).get(event.sequence)
-    subject = (await _link_hosts(context, [event])).get(event.sequence) or _link_subject(event)
+    links = await _link_named(context, [event]) | await _link_hosts(context, [event])
+    subject = links.get(event.sequence) or _link_subject(event)
     is_about_run = event.subject.startswith(names.RUN_PREFIX)
     facts = {
         "Time": event.occurred_at,
@@ -284,21 +307,37 @@ async def _show(context: Context, event: EventDetail) -> View:
     return View(name, [Split(main, [Facts(facts)])], badges=[f"#{event.sequence}"])
 
 
+async def _find_audited(context: Context, asked: EventsQuery) -> list[int]:
+    """Return the sequence numbers that the list of the audit log has with these filters, on all its pages."""
+    args = context.access.conn, context.access.workspace_id, asked.filter
+    conditions = replace(asked.conditions, is_audit_log=True)
+    sequences: list[int] = []
+    cursor = None
+    while True:
+        found = await search_events(*args, conditions, PageRequest(EXPORT_PAGE_SIZE, cursor))
+        sequences += [event.sequence for event in found.items]
+        if (cursor := found.next) is None:
+            return sequences
+
+
 @action("/events/export", Permission.EVENTS_READ, "Export audit log", "secondary")
 async def export_records(context: Context) -> Form:
+    warning = await warn_if_behind(context, Lane.AUDIT)
+
     async def submit(body: ExportForm) -> Response:
         access = context.access
+        sequences = await _find_audited(context, body)
         parts = audit_trail.export_records(
-            access.conn, access.workspace_id, body.filters, body.format, access.actor
+            access.conn, access.workspace_id, sequences, body.action, body.format, access.actor
         )
         media_type = "text/csv" if body.format == "csv" else "application/x-ndjson"
-        return security.download(
-            await spool(parts), media_type, f"audit-{datetime.now(UTC):%Y-%m-%d}.{body.format}"
-        )
+        name = f"audit-{datetime.now(UTC):%Y-%m-%d}{'-incomplete' if warning else ''}.{body.format}"
+        return security.download(await spool(parts), media_type, name)
 
     fields = [
         Field("format", choices={"csv": "CSV", "ndjson": "JSON Lines"}),
-        *map(Field, asdict(AuditFilter())),
+        Field("action"),
+        *(Field(name) for name in _EXPORT_FILTERS if name in _COMMON_FILTERS or name in context.values),
     ]
-    text = "Download all matching events. The export is itself recorded."
-    return Form(text, submit, model=ExportForm, fields=fields)
+    text = "Download the matching audit records, without archived ones. The export is itself recorded."
+    return Form(text, submit, model=ExportForm, fields=fields, preview=warning)

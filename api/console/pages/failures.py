@@ -1,25 +1,39 @@
-"""The table that counts recent failures by their cause, with a button that reruns the runs of each."""
+"""The tables that count failures by their cause: on overviews, and before a bulk rerun."""
 
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
 
-from api.console.components import Column, Lines, Link, Table
+from api.console.components import Column, Lines, Link, Pairs, Table
 from api.console.formatting import plural, with_query
+from api.console.forms import Values
+from api.console.rendering import get_path
+from api.console.routing import Context
 from api.console.time_zones import to_parameter
+from runlane.db.pagination import PageRequest
+from runlane.registry.inspection.listing import list_runs
 from runlane.registry.inspection.outcome import REASON_DESCRIPTIONS
 from runlane.registry.inspection.queries import RunFilter
-from runlane.registry.inspection.run_counts import RECENT_DAYS, FailureCause, FailureCounts
+from runlane.registry.inspection.run_counts import (
+    RECENT_DAYS,
+    FailureCause,
+    FailureCounts,
+    FailureGroup,
+    group_failures,
+)
 from runlane.registry.runs import failure_causes
 
 _MAX_STEPS: Final = 3
+_MAX_GROUPS: Final = 10
+_MAX_MESSAGES: Final = 3
 _DESCRIPTIONS: Final = REASON_DESCRIPTIONS | {
     failure_causes.TIMED_OUT: "The run timed out",
     failure_causes.NOT_STARTED: "The run could not start",
     failure_causes.STEP_CANCELLED: "A step was cancelled",
     failure_causes.UNKNOWN: "No cause was recorded",
-    "work.timed_out": "The task timed out",
+    "work.timed_out": "An attempt timed out",
 }
 
 
@@ -99,3 +113,43 @@ def _describe(group: _Group) -> Lines:
         where += f" and {len(steps) - _MAX_STEPS:,} more"
     label = "Steps" if steps[1:] else "Step"
     return Lines(Link(_DESCRIPTIONS.get(error_type, error_type), group.path), where and f"{label} {where}")
+
+
+async def preview_failures(context: Context, given: Values, filters: RunFilter) -> Table | None:
+    """Show the failures that a bulk rerun would take, with links that narrow it.
+
+    `given` has the query parameters from which `filters` was made.
+    """
+    args = context.access.conn, context.access.workspace_id
+    groups = await group_failures(*args, replace(filters, was_rerun=False), _MAX_GROUPS + 1)
+    if not groups:
+        return None
+    ids = [run_id for group in groups[:_MAX_GROUPS] for run_id in group.latest_ids]
+    runs = await list_runs(*args, RunFilter(ids=ids), PageRequest(len(ids)))
+    texts = {run.id: run.status_text for run in runs.items}
+
+    def describe(group: FailureGroup) -> Lines:
+        narrowed: dict[str, object] = {**given, "workflow": group.workflow, "error_type": group.error_type}
+        narrowed["failed_step"] = group.failed_step
+        links = [Link("Choose runs", with_query("/runs", **narrowed))]
+        if groups[1:]:
+            links.insert(0, Link("Only these", with_query(get_path(context.request), **narrowed)))
+        step = f", step {group.failed_step}" if group.failed_step else ""
+        return Lines(f"{group.workflow}{step}: {plural(group.runs, 'run')}", links)
+
+    def list_messages(group: FailureGroup) -> Pairs:
+        messages = Counter(texts[run_id] for run_id in group.latest_ids if run_id in texts)
+        rows: list[tuple[object, object]] = [
+            (f"{count:,} ×", text) for text, count in messages.most_common(_MAX_MESSAGES)
+        ]
+        if others := group.runs - sum(count for _, count in messages.most_common(_MAX_MESSAGES)):
+            rows.append((f"{others:,} ×", "Not shown here. Their messages may differ."))
+        return Pairs(rows)
+
+    return Table(
+        groups[:_MAX_GROUPS],
+        [Column("Workflow", describe, "m"), Column("Messages", list_messages)],
+        title="What has failed",
+        note=f"Only the {_MAX_GROUPS} largest groups are shown." if groups[_MAX_GROUPS:] else "",
+        wrap=True,
+    )

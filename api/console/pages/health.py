@@ -1,10 +1,10 @@
 """Console page for the installation's health."""
 
-from api.console.components import Column, Facts, Link, Status, Table, View
+from api.console.components import Column, Facts, Link, Pairs, Status, Table, View
 from api.console.formatting import duration
 from api.console.routing import Context, page
 from api.events import routes as rest
-from api.health.model import CheckLevel
+from api.health.model import CheckLevel, CheckResult
 from runlane.workspaces.api_keys import Permission
 
 _STATUSES = {
@@ -15,6 +15,10 @@ _STATUSES = {
 }
 
 
+def _list_problems(result: CheckResult) -> list[tuple[object, object]]:
+    return [(f"Workspace {each.workspace}:", each.describe()) for each in result.problems]
+
+
 @page("/health", Permission.PLATFORM_ADMIN, "Health")
 async def show_health(context: Context) -> View:
     monitor = context.resources.health
@@ -23,11 +27,12 @@ async def show_health(context: Context) -> View:
         [
             Column("Status", lambda each: Status("warning" if each.problems else _STATUSES[each.level]), "s"),
             Column("Check", "name", "m"),
-            Column("Details", "detail"),
+            Column("Details", lambda each: Pairs(_list_problems(each)) if each.problems else each.detail),
         ],
         title="Checks",
         empty="Not checked yet, because the API has just started.",
         key="name",
+        wrap=True,
     )
     async with context.platform() as platform:
         bus = await rest.list_lanes(platform)

@@ -1,39 +1,56 @@
 """Console pages for integrations and their deliveries."""
 
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Final
+from typing import Final, Literal
 from uuid import UUID
 
 import pydantic
 from fastapi import Response
 
 from api.console.components import Column, Facts, Link, Pager, Severity, Status, Table, Text, View, id_link
-from api.console.formatting import as_text, humanize, with_query
-from api.console.forms import Done, Field, Form, scope_fields, validate
+from api.console.formatting import as_text, humanize, plural, with_query
+from api.console.forms import REASON, Done, Field, Form, invalid_fields, scope_fields, validate
 from api.console.pages.events import subject_link
 from api.console.pages.keys import show_secret
+from api.console.pages.lanes import warn_if_behind
 from api.console.routing import Context, action, page
+from api.console.time_zones import absolute_time, to_parameter
 from api.dependencies import PageQuery
 from api.integrations import routes as rest
-from api.integrations.schemas import Integration, IntegrationName, IntegrationPatch, NewIntegration
+from api.integrations.schemas import (
+    Integration,
+    IntegrationName,
+    IntegrationPatch,
+    NewIntegration,
+    ReplayRequest,
+)
 from api.projects.schemas import ProjectName
-from api.schemas import EventFilterParams, ReasonRequest, RequestModel, ScopeParams
+from api.schemas import EventFilterParams, ReasonRequest, RequestModel, ScopeParams, Timestamp
+from runlane.alerts.integrations import replay
 from runlane.alerts.integrations.model import (
     IntegrationKind,
     Preset,
     can_receive,
     list_presets,
 )
+from runlane.alerts.integrations.secrets import IntegrationRef, list_credentials
 from runlane.alerts.integrations.transports.smtp import Security
-from runlane.bridge.events import LEAVES
+from runlane.alerts.integrations.transports.webhook import HEADER_PREFIX, WebhookSecrets
+from runlane.bridge.events import LEAVES, Lane
 from runlane.bridge.events.filters import describe_type
 from runlane.db.crud import require_found
 from runlane.workspaces.api_keys import Permission
+from runlane_sdk._values.validation import describe_problem
 
 _TOKEN: Final = Field("secrets_token", "API token", kind="password")
 _WEBHOOK_URL: Final = Field("secrets_url", "Incoming webhook URL", kind="password")
-_OPTIONAL: Final = ("config_port", "config_username", "secrets_password")
+_HEADERS: Final = Field(
+    "secrets_headers", "Secret headers", "One per line, such as `X-Api-Key: VALUE`.", kind="textarea"
+)
+_OPTIONAL: Final = ("config_port", "config_username", "secrets_password", _HEADERS.name)
+_RECENT: Final = timedelta(days=7)
 _SETTINGS: Final = {
     "slack": [replace(_WEBHOOK_URL, help="From Incoming Webhooks in the settings of your Slack app.")],
     "teams": [replace(_WEBHOOK_URL, help="From a Teams workflow that posts webhook requests to a channel.")],
@@ -63,7 +80,7 @@ _SETTINGS: Final = {
         _TOKEN,
     ],
     "linear": [Field("config_team_id", "Team ID"), _TOKEN],
-    "webhook": [Field("config_url", "URL")],
+    "webhook": [Field("config_url", "URL"), _HEADERS],
 }
 """The settings of each kind, named after their place in `NewIntegration`."""
 
@@ -95,6 +112,8 @@ class IntegrationForm(ScopeParams):
     secrets_password: str = ""
     secrets_url: str = ""
     secrets_token: str = ""
+    secrets_headers: str = ""
+    remove_headers: bool = False
 
     def to_request(self, kind: str) -> NewIntegration:
         nested: dict[str, dict[str, object]] = {"config": {}, "secrets": {}}
@@ -102,6 +121,8 @@ class IntegrationForm(ScopeParams):
             section, _, name = field.name.partition("_")
             if field.name in self.model_fields_set:
                 nested[section][name] = getattr(self, field.name)
+        if kind == IntegrationKind.WEBHOOK:
+            nested["secrets"] = _parse_headers(self.secrets_headers)
         return validate(
             NewIntegration,
             {
@@ -111,6 +132,44 @@ class IntegrationForm(ScopeParams):
                 **self.model_dump(include=set(NewIntegration.model_fields)),
             },
         )
+
+
+class RedeliveryForm(ReasonRequest):
+    since: Timestamp
+    state: Literal["failed", "skipped", "delivered"] = "failed"
+
+
+def _parse_headers(text: str) -> dict[str, object]:
+    """Convert lines such as `X-Api-Key: VALUE` to a webhook's secrets. An error never quotes a line."""
+    secrets: dict[str, object] = {}
+    for number, line in enumerate(text.splitlines(), 1):
+        name, colon, value = map(str.strip, line.partition(":"))
+        if not (name or colon):
+            continue
+        if not colon or HEADER_PREFIX + name in secrets:
+            problem = "repeats a header" if colon else "has no colon"
+        else:
+            secrets[HEADER_PREFIX + name] = value
+            try:
+                WebhookSecrets.model_validate(secrets)
+            except pydantic.ValidationError as error:
+                problem = (
+                    f"is not valid. {describe_problem(error.errors(include_input=False)[0]).rstrip('.')}"
+                )
+            else:
+                continue
+        raise invalid_fields(
+            {_HEADERS.name: f"Line {number} {problem}. Enter each header once, as NAME: VALUE."}
+        )
+    return secrets
+
+
+async def _list_headers(context: Context, integration: Integration) -> list[str]:
+    """Return the names of a webhook's secret headers."""
+    if integration.kind is not IntegrationKind.WEBHOOK:
+        return []
+    ref = IntegrationRef(context.access.workspace_id, integration.id)
+    return [name.removeprefix(HEADER_PREFIX) for name in await list_credentials(context.access.conn, ref)]
 
 
 def _status(integration: Integration) -> Status:
@@ -160,6 +219,7 @@ async def show_integration(context: Context, integration_id: UUID) -> View:
     facts = {
         "Kind": _kind_label(integration.kind),
         **{humanize(name): as_text(value) for name, value in integration.config.items()},
+        "Secret headers": await _list_headers(context, integration),
         "Events": _describe_events(integration),
         "Minimum severity": integration.min_severity and Severity(integration.min_severity),
         "Scope": str(integration.scope),
@@ -179,14 +239,14 @@ async def show_integration(context: Context, integration_id: UUID) -> View:
     ]
     table = Table(deliveries.items, columns, title="Deliveries", empty="Nothing has been sent yet.")
     verbs = (
-        ("test", "edit", "events", "disable", "delete")
+        ("disable", "redeliver", "events", "edit", "test", "delete")
         if integration.status == "active"
         else ("enable", "edit", "delete")
     )
     actions = [f"/integrations/{integration_id}/{verb}" for verb in verbs]
     return View(
         integration.name,
-        [Facts(facts), table, Pager(deliveries.next)],
+        [await warn_if_behind(context, Lane.INTEGRATIONS), Facts(facts), table, Pager(deliveries.next)],
         badges=[_status(integration)],
         actions=actions,
     )
@@ -215,7 +275,10 @@ async def show_delivery(context: Context, delivery_id: UUID) -> View:
         Table(delivery.attempt_history, columns, title="Attempts", wrap=True),
         Text("Body", delivery.body),
     ]
-    actions = [f"/integrations/deliveries/{delivery_id}/resend"] if delivery.ended_at else []
+    path = f"/integrations/deliveries/{delivery_id}"
+    actions = [f"{path}/resend"] if delivery.ended_at else []
+    if not delivery.ended_at and delivery.attempt_history:
+        actions.append(f"{path}/retry")
     return View(delivery.type, blocks, badges=[Status(delivery.state)], actions=actions)
 
 
@@ -228,6 +291,44 @@ async def resend_delivery(context: Context, delivery_id: UUID) -> Form:
         return Done("Delivery queued.", f"/integrations/deliveries/{replay.id}")
 
     return Form(f"Send this {delivery.type} event again, with the same event ID?", submit)
+
+
+@action("/integrations/deliveries/{delivery_id:uuid}/retry", Permission.INTEGRATIONS_WRITE, "Retry now")
+async def retry_delivery(context: Context, delivery_id: UUID) -> Form:
+    access = context.access
+    delivery = await rest.get_delivery(access, delivery_id)
+    integration = await rest.get_integration(access, delivery.integration_id, Response())
+
+    async def submit(body: ReasonRequest) -> Done:
+        audit = access.audit_context(body.reason)
+        is_due = await replay.retry_delivery(access.conn, access.workspace_id, delivery_id, audit)
+        return Done("The next attempt is due." if is_due else "The delivery is being sent, or has ended.")
+
+    text = f"Make the next attempt to deliver this {delivery.type} event now? It counts toward the limit."
+    if integration.held_until and integration.held_until > datetime.now(UTC):
+        text += f" Nothing is sent to this receiver before {absolute_time(integration.held_until)}."
+    if integration.is_ordered:
+        text += " Earlier events that are waiting still go first."
+    return Form(text, submit)
+
+
+@action("/integrations/{integration_id:uuid}/redeliver", Permission.INTEGRATIONS_WRITE, "Redeliver events")
+async def redeliver_events(context: Context, integration_id: UUID) -> Form:
+    integration = await rest.get_integration(context.access, integration_id, Response())
+
+    async def submit(body: RedeliveryForm) -> Done:
+        request = validate(ReplayRequest, body.model_dump())
+        done = await rest.replay_deliveries(context.access, integration_id, request)
+        more = " More match, so repeat this." if done.has_more else ""
+        return Done(f"Queued {plural(done.deliveries, 'event')}.{more}")
+
+    since = datetime.now(UTC).replace(second=0, microsecond=0) - _RECENT
+    fields = [Field("since", default=to_parameter(since)), Field("state", "Latest delivery"), REASON]
+    text = (
+        f"Send events to “{integration.name}” again, oldest first and with the same event IDs. Only an "
+        "event's latest delivery counts, so a failure that was redelivered is left out."
+    )
+    return Form(text, submit, model=RedeliveryForm, fields=fields)
 
 
 @action("/integrations/new", Permission.INTEGRATIONS_WRITE, "Add integration", "primary")
@@ -276,17 +377,30 @@ async def edit_integration(context: Context, integration_id: UUID) -> Form:
     for field in _SETTINGS[integration.kind]:
         current = other_config.pop(field.name.removeprefix("config_"), None)
         fields.append(replace(field, default=current, is_required=field.name not in _OPTIONAL))
+    is_webhook = integration.kind is IntegrationKind.WEBHOOK
+    if headers := await _list_headers(context, integration):
+        fields.append(Field("remove_headers", "Remove the secret headers"))
 
     async def submit(body: IntegrationForm) -> None:
         new = body.to_request(integration.kind)
-        # The form has no fields for a webhook's secret headers, so it must not erase them.
-        secrets = None if integration.kind is IntegrationKind.WEBHOOK else new.secrets
-        patch = IntegrationPatch(name=new.name, config=other_config | new.config, secrets=secrets)
+        config = other_config | new.config
+        if new.secrets and body.remove_headers:
+            raise invalid_fields({"remove_headers": "Enter new headers or remove them, but not both."})
+        keeps_headers = is_webhook and not (new.secrets or body.remove_headers)
+        if keeps_headers and headers and config != integration.config:
+            raise invalid_fields({_HEADERS.name: "Enter the headers again for the new URL, or remove them."})
+        patch = IntegrationPatch(name=new.name, config=config, secrets=None if keeps_headers else new.secrets)
         await rest.update_integration(
             context.access, context.resources, integration_id, patch, response, response.headers["ETag"]
         )
 
     text = "Credentials cannot be read back, so enter them again."
+    if is_webhook:
+        text = "The changes apply to future attempts."
+    if headers:
+        text += (
+            f" Headers that you enter replace all of these: {', '.join(headers)}. A new URL needs them again."
+        )
     return Form(text, submit, "Integration saved.", model=IntegrationForm, fields=fields, button="Save")
 
 

@@ -91,9 +91,7 @@ def describe_subject(job: Job) -> str:
 
 def _describe_job(job: Job) -> str:
     if job.tool_id in WORKFLOW_TOOLS:
-        return f"{job.tool_id} {job.step_id}" + (
-            f" for {describe_subject(job)}" if job.host or job.element else ""
-        )
+        return f"step {job.step_id}" + (f" for {describe_subject(job)}" if job.host or job.element else "")
     return f"{job.tool_id} on {describe_subject(job)}"
 
 
@@ -233,14 +231,14 @@ async def download_result(context: Context, job_id: UUID) -> Deferred:
     return partial(rest.download_job_result, reader, job_id, context.query(ResultQuery))
 
 
-@action("/jobs/{job_id:uuid}/cancel", Permission.JOBS_WRITE, "Cancel job", "danger")
+@action("/jobs/{job_id:uuid}/cancel", Permission.JOBS_WRITE, "Cancel", "danger")
 async def cancel_job(context: Context, job_id: UUID) -> Form:
     job = await rest.get_job(context.access, job_id)
-    text = f"Stop {_describe_job(job)} and discard its result? The run's other jobs continue."
+    text = f"Stop {_describe_job(job)} and discard its result? The rest of the run continues."
 
     async def submit(body: ReasonRequest) -> Done:
         result = await rest.cancel_job(context.access, job_id, body)
-        return Done(f"Job cancelled. {result.continues or ''}".rstrip())
+        return Done(f"Cancelled. {result.continues or ''}".rstrip())
 
     return Form(text, submit)
 
@@ -251,7 +249,7 @@ async def rerun_job(context: Context, job_id: UUID) -> Form:
 
     async def submit(body: RerunJob) -> Done:
         rerun = await rest.rerun_job(context.access, job_id, RerunResponder(Response()), body)
-        return Done("Job queued." if rerun.changed else "A rerun is in progress.", f"/jobs/{rerun.job_id}")
+        return Done("Queued." if rerun.changed else "A rerun is in progress.", f"/jobs/{rerun.job_id}")
 
     fields = [Field("follow", "Also run the dependent steps", ""), REASON]
     return Form(f"Run {_describe_job(job)} again.", submit, model=RerunJob, fields=fields)

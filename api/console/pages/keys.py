@@ -53,13 +53,13 @@ _BACK: Final = Link("Back to API keys", "/keys")
 async def list_keys(context: Context) -> View:
     keys = await api_keys.list_keys(context.access.conn, context.access.workspace_id)
     columns = [
-        Column("Name", "name", "m"),
-        Column("Permissions", lambda key: format_permissions(key.permissions)),
-        Column("Issued by", lambda key: key.issued_by or "Operator", "m"),
-        Column("Counts as", "counts_as", "m"),
-        Column("Created", "created_at", "xs"),
-        Column("Last used", lambda key: key.last_used_at or "Never", "xs"),
-        Column("Expires", lambda key: key.expires_at or "Never", "xs"),
+        Column("Name", "name"),
+        Column("Permissions", lambda key: format_permissions(key.permissions), "m"),
+        Column("Issued by", lambda key: key.issued_by or "Operator"),
+        *([Column("Counts as", "counts_as")] if any(key.counts_as for key in keys) else []),
+        Column("Created", "created_at", "xxs"),
+        Column("Last used", lambda key: key.last_used_at or "Never", "xxs"),
+        Column("Expires", lambda key: key.expires_at or "Never", "xxs"),
     ]
     table = Table(
         keys,

@@ -11,6 +11,7 @@ from api.console.components import (
     Lines,
     Link,
     Mono,
+    Notice,
     Pager,
     Status,
     Table,
@@ -31,6 +32,7 @@ from api.events.schemas import DeadLetterSelection, DeadLettersQuery
 from api.schemas import ReasonRequest
 from runlane.bridge.bus import dead_letters
 from runlane.bridge.bus.checkpoints import LaneStatus, WorkspaceLane
+from runlane.bridge.events import Lane
 from runlane.db.crud import require_found
 from runlane.workspaces.api_keys import Permission
 
@@ -68,6 +70,21 @@ async def load_lane_alerts(context: Context) -> Alerts:
             text = f"{plural(lane.dead_letters, 'dead letter')} in the {lane.lane} lane"
             problems.append((Status("failed"), _link_letters(lane, text)))
     return Alerts(problems)
+
+
+async def warn_if_behind(context: Context, name: Lane) -> Notice | None:
+    """Say so if what a lane writes lacks events, other than those of the last moments."""
+    if context.is_export:
+        return None
+    lanes = (await rest.list_workspace_lanes(context.access, context.resources)).items
+    lane = next((each for each in lanes if each.lane == name), None)
+    if lane and lane.lag_events and lane.health != "ok":
+        cause = f"the {name} lane is {lane.health}. Events of the last {duration(lane.lag_s)} are missing."
+    elif lane and lane.dead_letters:
+        cause = f"the {name} lane could not handle some events. They are dead letters."
+    else:
+        return None
+    return Notice(Link(f"This may be incomplete, because {cause}", "/lanes"), "warn")
 
 
 @page("/lanes", Permission.EVENTS_READ, "Lanes")

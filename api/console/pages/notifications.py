@@ -9,6 +9,8 @@ import pydantic
 from api.console.components import Column, Filters, Lines, Link, Pager, Severity, Status, Table, View
 from api.console.formatting import humanize, plural
 from api.console.forms import IDS, Field, Form, get_selection
+from api.console.pages.lanes import warn_if_behind
+from api.console.pages.notification_rules import warn_of_mutes
 from api.console.routing import Context, action, page
 from api.notifications import routes as rest
 from api.notifications.schemas import InboxQuery, MarkRequest
@@ -66,11 +68,13 @@ async def list_notifications(context: Context) -> View:
     return View(
         "Notifications",
         [
+            await warn_of_mutes(context),
+            await warn_if_behind(context, events.Lane.NOTIFICATIONS),
             Filters(InboxQuery, ["unread", *(ScopeParams.model_fields if has_hosts else ())]),
             table,
             Pager(found.next),
         ],
-        actions=["/notifications/preferences", *actions],
+        actions=["/notifications/rules", "/notifications/preferences", *actions],
         tabs=_TABS if use.has_both else (),
     )
 

@@ -27,6 +27,8 @@ from api.console.forms import parse, validate
 from api.console.halves import Half, build_tabs, list_halves
 from api.console.pages import findings
 from api.console.pages.failures import list_causes, to_parameters
+from api.console.pages.lanes import warn_if_behind
+from api.console.pages.notification_rules import warn_of_mutes
 from api.console.pages.progress import chart_open_findings, count_severities
 from api.console.pages.projects import list_standings
 from api.console.pages.run_list import (
@@ -46,6 +48,7 @@ from api.work_items.schemas import WorkQuery
 from runlane.alerts.integrations.service import list_all_integrations
 from runlane.alerts.messages.model import get_subject_path
 from runlane.bridge.bus import dead_letters
+from runlane.bridge.events import Lane
 from runlane.core.names import RunKind
 from runlane.db.pagination import PageRequest
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES
@@ -111,7 +114,7 @@ async def _show(context: Context, half: Half | None = None) -> View:
         blocks = [Notice("Nothing has run yet.")]
     return View(
         "Overview",
-        [alerts, *blocks],
+        [alerts, await warn_of_mutes(context), *blocks],
         badges=["Only your projects" if context.access.principal.is_limited else None],
         actions=actions,
         tabs=build_tabs(halves, get_path(context.request), half),
@@ -144,6 +147,8 @@ async def _load_workflows(context: Context, use: WorkspaceUse) -> tuple[list[Blo
         Stat("Open runs", open_runs, with_query("/runs", kind=kind, status="accepted,running")),
         *(Stat(sentence(each.text), each.count, each.path) for each in shown),
     ]
+    if rerun := await count_runs(*args, replace(failures, was_rerun=True)):  # The chart counts these too.
+        tiles[-1] = replace(tiles[-1], note=f"Plus {rerun:,} already rerun")
     chart = await load_recent_chart(context, kind=kind)
     return [Row([Stats(tiles), chart]), tasks, list_causes(counts, failures, _ROWS), recent], actions
 
@@ -176,6 +181,7 @@ async def _load_scans(context: Context, use: WorkspaceUse) -> tuple[list[Block |
     worst = await _load_worst_findings(context, _ROWS + 3)
     return [
         await findings.warn_without_cve_data(context),
+        await warn_if_behind(context, Lane.PROJECTION),
         Stats([*count_severities(totals, days), checked]),
         Row([worst, list_standings(standings[:_ROWS]), coverage]),
         tasks,

@@ -24,11 +24,13 @@ from api.console.components import (
 from api.console.formatting import with_query
 from api.console.forms import validate
 from api.console.halves import Half, build_tabs, list_halves
+from api.console.pages.lanes import warn_if_behind
 from api.console.routing import Context, page
 from api.inventory.schemas import SearchText
 from api.schemas import RequestModel
 from api.statistics.routes import get_progress
 from api.statistics.schemas import ProgressQuery
+from runlane.bridge.events import Lane
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory.lists.finding_groups import FindingCounts, OpenTotals
 from runlane.inventory.projects.service import list_projects
@@ -67,6 +69,7 @@ async def show_progress(context: Context) -> View:
     columns = [Column(label, itemgetter(name), "xs") for name, label in LABELS.items()]
     columns.insert(0, Column("Severity", lambda row: Severity(row["name"]), "xs"))
     blocks = [
+        await warn_if_behind(context, Lane.PROJECTION),
         Filters(
             ProgressPageQuery,
             ["days", *(["project"] if projects else [])],

@@ -1,6 +1,7 @@
 """Console pages for projects, which are one team's hosts with their owner, deadlines and channels."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Annotated, Any, Final
 from uuid import UUID
 
@@ -178,7 +179,7 @@ def list_standings(rows: Sequence[Standing]) -> Block:
     if rows and not rows[0].id:
         return Notice(Link("Put hosts in projects to give findings an owner and a due date.", "/projects"))
     name = Column("Project", lambda row: Link(row.name, f"/projects/{row.id}") if row.id else "No project")
-    columns = [name, *_build_standing_columns(lambda row: row)]
+    columns = [name, *(replace(each, size="xxs") for each in _build_standing_columns(lambda row: row))]
     return Table(rows, columns, title="Projects", more=Link("All projects", "/projects"))
 
 

@@ -1,5 +1,6 @@
 """The releases on the console's Workflows page, and their actions."""
 
+from collections.abc import Collection
 from uuid import UUID
 
 from api.console.components import Block, Column, Lines, Link, Table, Toned, View
@@ -14,12 +15,16 @@ from runlane.registry.releases.queries import ReleaseSummary
 from runlane.workspaces.api_keys import Permission
 
 
-def _describe_status(release: ReleaseSummary) -> object:
+def _describe_status(release: ReleaseSummary, unserved: Collection[str]) -> object:
+    """`unserved` has the applications whose current release has no worker."""
     if release.is_current:
         return Toned("Current", "good") if release.workers else Toned("Current, without a worker", "warn")
     status = "Replaced, with open runs" if release.open_runs else "Replaced"
     if release.is_needed is None:
         return status
+    if release.application in unserved:
+        remedy = "Its workers leave new runs to the current release. Start a worker of that, or roll back."
+        return Lines(status, f"{release.needed_for or ''} {remedy}".strip())
     return Lines(status, release.needed_for or "Its workers are no longer needed.")
 
 
@@ -30,9 +35,10 @@ def _list_actions(release: ReleaseSummary) -> list[str]:
 
 async def _load_table(context: Context, *, is_complete: bool) -> Table:
     found = await rest.list_releases(context.access, context.resources, ReleaseQuery(all=is_complete))
+    unserved = {each.application for each in found.items if each.is_current and not each.workers}
     columns = [
         Column("Release", "name"),
-        Column("Status", _describe_status),
+        Column("Status", lambda each: _describe_status(each, unserved)),
         Column("Workers", lambda each: each.workers or "None"),
         Column("Open runs", "open_runs", "xs"),
         Column("Deployed", "created_at", "xs"),

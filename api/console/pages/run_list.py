@@ -28,12 +28,13 @@ from api.console.halves import list_run_sections
 from api.console.pages.run_operations import link_progress
 from api.console.routing import Context, action, page
 from api.console.run_charts import RunChart
-from api.console.time_zones import get_zone
+from api.console.time_zones import format_scheduled, get_zone
 from api.runs.schemas import RunFilters, RunQuery
 from api.schemas import RequestModel, ScopeParams
 from runlane.core.names import RunKind
 from runlane.db.pagination import PageRequest
 from runlane.inventory.lists import counts
+from runlane.registry.automation.schedules import get_time_zones
 from runlane.registry.bulk import run_operations
 from runlane.registry.bulk.run_operations import RunAction
 from runlane.registry.definitions.service import list_definition_names
@@ -141,8 +142,16 @@ async def load_run_columns(
     parent_ids = list({run.parent_id for run in runs if run.parent_id and names_parents})
     parents = await queries.get_runs(*args, parent_ids) if parent_ids else {}
 
+    schedule_ids = list({run.schedule_id for run in runs if run.schedule_id})
+    zones = await get_time_zones(*args, schedule_ids) if schedule_ids else {}
+
+    def name_scheduled_time(run: ListedRun) -> str | None:
+        zone = zones.get(run.schedule_id, "UTC") if run.schedule_id else "UTC"
+        return format_scheduled(run.scheduled_at, zone) if run.scheduled_at else None
+
     def identify(run: ListedRun) -> Lines:
         details = (
+            f"For {name_scheduled_time(run)}" if run.scheduled_at and not run.parent_id else None,
             f"Iteration {run.iteration:,}" if run.chain_id else None,
             _name_targets(targets[run.id]),
             run.input_summary,
@@ -187,6 +196,8 @@ async def load_run_columns(
             Column("Started by", "started_by"),
             Column("Progress", "status_text"),
         ]
+        if any(run.scheduled_at for run in runs):
+            middle.append(Column("Scheduled for", "scheduled_at"))
         if any(run.error_type for run in runs):
             middle += [Column("Failed step", "failed_step"), Column("Error type", "error_type")]
         if any(targets.values()):
@@ -219,7 +230,7 @@ async def list_runs(context: Context) -> View:
     found = await listing.list_runs(*args, _skip_empty_intervals(filters, intervals), asked.page)
     runs = found.items
     if filters.search and not (asked.sort or filters.key or context.is_export):
-        runs = await _put_exact_key_first(context, filters, asked, runs)
+        runs = await _put_best_matches_first(context, filters, asked, runs)
     table = Table(
         runs,
         await load_run_columns(context, runs),
@@ -310,13 +321,12 @@ async def load_recent_chart(
     return RunChart(intervals, {"workflow": workflow, "kind": kind}, f"Runs of the last {RECENT_DAYS} days")
 
 
-async def _put_exact_key_first(
+async def _put_best_matches_first(
     context: Context, filters: RunFilter, asked: RunQuery, runs: list[ListedRun]
 ) -> list[ListedRun]:
-    """Move the latest runs whose key is the search text to the top of the first page."""
-    with_key = replace(filters, key=filters.search)
-    args = context.access.conn, context.access.workspace_id, with_key, PageRequest(asked.limit)
-    exact = {run.id: run for run in (await listing.list_runs(*args)).items}
+    """Move the latest runs that match a search best to the top of the first page."""
+    args = context.access.conn, context.access.workspace_id, filters, PageRequest(asked.limit)
+    exact = {run.id: run for run in await listing.list_exact_matches(*args)}
     others = [run for run in runs if run.id not in exact]
     return others if asked.after else [*exact.values(), *others]
 
@@ -354,12 +364,17 @@ class WorkflowChoice(RequestModel):
     workflow: UUID
 
 
-@action("/runs/start", Permission.RUNS_WRITE, "Start run", "primary")
-async def choose_workflow(context: Context) -> Form:
+async def ask_for_workflow(context: Context, verb: str) -> Form:
+    """Build the form that leads to an action of the chosen workflow."""
     workflows = await list_definition_names(context.access.conn, context.access.workspace_id)
 
     async def submit(body: WorkflowChoice) -> Done:
-        return Done("", f"/workflows/{body.workflow}/start")
+        return Done("", f"/workflows/{body.workflow}/{verb}")
 
     field = Field("workflow", kind="select", choices={str(key): name for key, name in workflows.items()})
     return Form("You enter its input next.", submit, model=WorkflowChoice, fields=[field], button="Continue")
+
+
+@action("/runs/start", Permission.RUNS_WRITE, "Start run", "primary")
+async def choose_workflow(context: Context) -> Form:
+    return await ask_for_workflow(context, "start")

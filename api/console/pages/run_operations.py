@@ -9,6 +9,7 @@ from api.console.components import Column, Facts, Link, Notice, Pager, Status, T
 from api.console.filters import confirm_matches, get_filters
 from api.console.formatting import elapsed, plural
 from api.console.forms import IDS, REASON, Done, Field, Form, Selection, get_selection, parse
+from api.console.pages.failures import preview_failures
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
 from api.run_operations import routes as rest
@@ -82,6 +83,7 @@ async def _confirm_matching(context: Context, what: RunAction) -> Form:
         text=" ".join([form.text, wording.effect, *_explain_rerun(what, filters, plan.skipped_children)]),
         model=MatchingRuns,
         fields=[*shown, *form.fields],
+        preview=None if what is RunAction.CANCEL else await preview_failures(context, given, filters),
         button=f"{wording.verb} {plural(count, 'run')}",
     )
 

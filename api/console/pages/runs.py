@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from uuid import UUID
 
 from fastapi import Response
@@ -52,7 +53,7 @@ from api.console.pages.steps import (
 )
 from api.console.routing import Context, action, page
 from api.console.run_charts import TimeBar, describe_phase
-from api.console.run_inputs import fill_input_fields, list_input_fields
+from api.console.run_inputs import fill_input_fields, list_input_fields, list_number_options
 from api.jobs.routes import get_run_pending_reasons
 from api.jobs.schemas import StepQuery
 from api.pauses.routes import list_pauses
@@ -70,6 +71,7 @@ from runlane.inventory.lists.queries import InventoryFilter
 from runlane.registry.definitions.service import find_current_release, find_definition
 from runlane.registry.inspection.outcome import RunOutcome, get_run_outcome, summarize_error
 from runlane.registry.inspection.queries import Run, find_repeating_step, get_definition_source
+from runlane.registry.inspection.release_fit import find_misfits
 from runlane.registry.inspection.timeline import Phase
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus
 from runlane.registry.runs.reuse import find_newer_run
@@ -147,6 +149,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
         await load_parent(context, run),
         link_unsettled_child(run),
         problem,
+        await _warn_if_stranded(context, run),
         *await _summarize(context, run, outcome, exposures),
         replace(lay_out(run.steps, run_id, repeating_step), selected=step.step_id if step else None),
         await load_repetitions(context, run),
@@ -190,6 +193,26 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
         if found := Counter(seen[run_id]) + exposures:
             badges.append(SeverityCounts(found, f"/findings?run={run_id}&status=any"))
     return View(run.name, blocks, badges=badges, actions=actions, tabs=run_tabs(run_id, is_scan=run.is_scan))
+
+
+async def _warn_if_stranded(context: Context, run: RunDetail) -> Notice | None:
+    """Warn of the remaining steps of an open run that the current release cannot execute."""
+    workspace_id = context.access.workspace_id
+    if run.closed_at or not run.release:
+        return None
+    current = await find_current_release(context.access.conn, workspace_id, run.definition_id)
+    if current is None or current == run.release:
+        return None
+    async with context.resources.system_connection(workspace_id) as conn:
+        misfits = await find_misfits(conn, workspace_id, run.id, current)
+    if not misfits:
+        return None
+    reasons = " ".join(f"Step {step_id}: {reason}" for step_id, reason in islice(misfits.items(), 3))
+    return Notice(
+        f"The current release {current} cannot continue this run. {reasons} Keep a worker of {run.release} "
+        "running until the run has ended, or deploy code that fits.",
+        "warn",
+    )
 
 
 async def _can_move(context: Context, run: RunDetail) -> bool:
@@ -370,8 +393,10 @@ def _describe_cancellation(run: RunDetail, plan: CancelPlan) -> str:
     elif plan.action is CancelAction.REFUSE:
         text = f"It is too late to cancel this run of “{run.name}”."
     else:
-        jobs = plural(_count_unfinished(run), "unfinished job")
-        text = f"Cancel “{run.name}” and its {jobs}? This cannot be undone."
+        unfinished = plural(_count_unfinished(run), "unfinished job")
+        if not run.is_scan:
+            unfinished = plural(sum(not step.closed_at for step in run.steps), "unfinished step")
+        text = f"Cancel “{run.name}” and its {unfinished}? This cannot be undone."
         if plan.finishing:
             text += f" These steps first finish what they have started: {', '.join(plan.finishing)}."
     if plan.stops_chain:
@@ -390,7 +415,7 @@ async def cancel_run(context: Context, run_id: UUID) -> Form:
         result = await rest.cancel_run(context.access, run_id, body)
         message = "Run cancelled. It ends after its clean-up steps." if result.clean_up else "Run cancelled."
         if result.outcome is CancelOutcome.PENDING:
-            message = "Cancellation requested. It may be too late if the running tasks succeed."
+            message = "Cancellation requested. It may be too late if the running attempts succeed."
         return Done(f"{message} {result.continues or ''}".rstrip())
 
     return Form(text, submit, count=_count_unfinished(run))
@@ -399,7 +424,8 @@ async def cancel_run(context: Context, run_id: UUID) -> Form:
 @action("/runs/{run_id:uuid}/pause", Permission.RUNS_WRITE, "Pause", "secondary")
 async def pause_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
-    text = f"Running jobs of “{run.name}” will finish. No new ones start until you resume it."
+    noun = "jobs" if run.is_scan else "attempts"
+    text = f"Running {noun} of “{run.name}” will finish. No new ones start until you resume it."
 
     async def submit(body: ReasonRequest) -> Done:
         pause = await rest.pause_run(context.access, run_id, body)
@@ -460,6 +486,7 @@ async def edit_input(context: Context, run_id: UUID) -> Form:
         *([NO_REUSE] if definition.reuse else ()),
         *(scope_fields() if definition.needs_targets else ()),
         Field("priority", default=list(Priority)[run.priority]),
+        *list_number_options(definition),
     ]
     return replace(build_start_form(context, text, fields, inputs or (), source), button="Start run")
 

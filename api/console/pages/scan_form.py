@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import Annotated, Any, Final, cast
+from typing import Annotated, Final, cast
 
 import pydantic
 from fastapi import Response
@@ -10,21 +10,24 @@ from fastapi import Response
 from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fields, validate
 from api.console.pages.policies import load_network_field
 from api.console.routing import Context, action
-from api.console.run_inputs import RunInputField, read_input
+from api.console.run_inputs import RunInputField, build_input_model, check_decimals, read_input
 from api.dependencies import PageQuery
 from api.runs.routes import start_run
 from api.runs.schemas import NewRunRequest, RunOptions, StartQuery
 from api.schemas import DefinitionRef, Name, NetworkRef, Printable, RunInput, ScopeParams
 from api.workers.routes import list_workers
+from runlane.core import keepalives
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import format_endpoint
 from runlane.core.names import is_uuid
+from runlane.db import query
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory.targets import service as targets
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.service import find_definition, list_all_definitions
 from runlane.scanning.catalog import PROGRAMS, TOOLS
 from runlane.scanning.tools import Category
+from runlane.work.triggers import select_workspaces
 from runlane.workspaces.api_keys import Permission
 
 SCAN_TYPES: Final = {
@@ -56,6 +59,7 @@ class ScanOptions(ScopeParams):
 class ScanForm(RunOptions, ScanOptions):
     input: pydantic.Json[RunInput] = pydantic.Field(default_factory=dict)
     no_reuse: bool = pydantic.Field(False, exclude=True)
+    as_typed: bool = pydantic.Field(False, exclude=True)
 
 
 NO_REUSE: Final = Field(
@@ -64,7 +68,7 @@ NO_REUSE: Final = Field(
     "This workflow runs once per key. Check first that a second run would not repeat an effect.",
 )
 INPUT: Final = Field(
-    "input", help='For the run’s tasks: a JSON object such as {"version": "1.4"}.', kind="textarea"
+    "input", help='For the run’s steps: a JSON object such as {"version": "1.4"}.', kind="textarea"
 )
 
 
@@ -74,11 +78,21 @@ async def describe_missing_programs(context: Context) -> str:
         return ""
     workers = await list_workers(context.access, validate(PageQuery, {"limit": MAX_LIMIT}))
     toolsets = {name for worker in workers.items if worker.status == "online" for name in worker.toolsets}
+    if not workers.items and await _has_local_scanner(context):
+        return "`runlane up` starts a scan worker by itself as soon as there is a target."
     if not toolsets:
         return "None of this workspace's scan workers is online. Add one under Workers."
     tools = {step.tool_id for each in BUILTIN.values() for step in each.steps if step.is_optional}
     missing = sorted({PROGRAMS[tool][0].name for tool in tools if TOOLS[tool].toolset not in toolsets})
     return f"Your online workers lack {', '.join(missing)}. Runs skip them." if missing else ""
+
+
+async def _has_local_scanner(context: Context) -> bool:
+    """Return whether `runlane up` provides this workspace's scan worker, as it does for the first one."""
+    if not keepalives.is_supervised():
+        return False
+    async with context.resources.system_connection(context.access.workspace_id) as conn:
+        return bool(await query.fetch_value(conn, select_workspaces(None)) == context.access.workspace_id)
 
 
 async def load_scan_fields(context: Context) -> list[Field]:
@@ -109,16 +123,21 @@ async def load_scan_fields(context: Context) -> list[Field]:
     ]
 
 
-async def resolve_scan(context: Context, body: ScanForm, shown: Collection[str] = ()) -> dict[str, object]:
+async def resolve_scan(
+    context: Context, body: ScanForm, shown: Collection[str] = (), inputs: Sequence[RunInputField] = ()
+) -> dict[str, object]:
     """Convert the submitted scan form to the fields of a request to start a run.
 
     This also creates each entered target that does not exist yet. The targets that the form had `shown` keep
-    their networks.
+    their networks. `inputs` are the form's fields for the run's input.
     """
-    if not body.scope:
+    run_input = body.input | read_input(inputs, context.value)
+    if run_input or not body.scope:
         found = await find_definition(context.access.conn, context.access.workspace_id, body.definition)
-        if found.definition.needs_targets:
+        if found.definition.needs_targets and not body.scope:
             raise invalid_fields({"target": "Enter at least one target, host, tag or project."})
+        if not body.as_typed:
+            check_decimals(found.definition, run_input)
     access, entries = context.access, [text for text in body.target if text in shown or is_uuid(text)]
     for text in (text for text in body.target if text not in entries):
         with blame("target"):
@@ -129,7 +148,7 @@ async def resolve_scan(context: Context, body: ScanForm, shown: Collection[str] 
                 access.conn, access.workspace_id, text, body.network, access.audit_context(None)
             )
         entries.append(str(target.id))
-    values: dict[str, object] = {"scope": body.scope.as_json() | {"targets": entries}}
+    values: dict[str, object] = {"scope": body.scope.as_json() | {"targets": entries}, "input": run_input}
     if options := body.model_dump(include=set(SHARED_OPTIONS), exclude_defaults=True):
         values["config"] = {"*": options}
     if body.screenshots:
@@ -162,17 +181,14 @@ def build_start_form(
 
     Without a `definition`, one of the `fields` must name it.
     """
-    declared: dict[str, Any] = {each.field_name: (str | None, None) for each in inputs}
-    fixed: dict[str, Any] = {"definition": (DefinitionRef, definition)} if definition else {}
 
     async def submit(body: ScanForm) -> object:
         first, *others = (*body.target, *body.host, *body.tag, *body.project) or ("",)
         name = f"{first[:150]} and {len(others)} more" if others else first[:200]
-        values = await resolve_scan(context, body) | {"name": name or None}
-        values["input"] = body.input | read_input(inputs, context.value)
-        run = validate(NewRunRequest, {key: value for key, value in values.items() if key not in declared})
-        query = StartQuery(reuse=False if body.no_reuse else None)
-        started = await start_run(context.access, run, query, Response(), context.resources)
+        values = await resolve_scan(context, body, inputs=inputs)
+        run = validate(NewRunRequest, values | {"name": name or None})
+        options = StartQuery(reuse=False if body.no_reuse else None)
+        started = await start_run(context.access, run, options, Response(), context.resources)
         if isinstance(started, Response):
             return started
         message = (
@@ -180,9 +196,9 @@ def build_start_form(
         )
         return Done(f"{message} {started.warning or ''}".strip(), f"/runs/{started.run_id}")
 
-    model = ScanForm
-    if declared or fixed:
-        model = pydantic.create_model("StartForm", __base__=ScanForm, **declared, **fixed)
+    model = build_input_model(ScanForm, inputs)
+    if definition:
+        model = pydantic.create_model("StartForm", __base__=model, definition=(DefinitionRef, definition))
     return Form(text, submit, model=model, fields=[*(each.describe() for each in inputs), *fields])
 
 

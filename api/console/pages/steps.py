@@ -47,7 +47,7 @@ from runlane.registry.inspection.timeline import load_timeline
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, Condition, WorkflowTool
+from runlane_sdk._engine.step_graph import TASK_PREFIX, WORKFLOW_TOOLS, Condition, WorkflowTool
 from runlane_sdk._values.large_values import describe_references
 
 _MAX_RESULT_CHARS: Final = 120
@@ -302,9 +302,8 @@ async def _describe_approval(context: Context, run: RunDetail, step_id: str) -> 
         value = Mono(format_result(each.result) or "None")
         facts[f"Result of {each.label}"] = "Not known yet" if each.is_pending else value
     for step in approval.next_steps:
-        facts[f"Then {step.step_id}"] = Mono(
-            f"{step.run} {encode_json(step.config)}" if step.config else step.run
-        )
+        runs = step.run.removeprefix(TASK_PREFIX)
+        facts[f"Then {step.step_id}"] = Mono(f"{runs} {encode_json(step.config)}" if step.config else runs)
     if approval.refusal_steps:
         facts["A refusal runs"] = Mono(", ".join(step.step_id for step in approval.refusal_steps))
     results = {each.step_id: each.result for each in approval.results}
@@ -408,7 +407,7 @@ async def record_outcome(context: Context, run_id: UUID, step_id: str) -> Form:
         Field("outcome"),
         Field("result", help="If it took effect: what later steps get from it, as JSON.", default=""),
         *(
-            [Field("job", help="The job that you have checked, if there are several.")]
+            [Field("job", "Element ID", "The ID of the element that you have checked, if there are several.")]
             if step.for_each
             else []
         ),

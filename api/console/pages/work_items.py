@@ -38,7 +38,7 @@ from api.console.filters import (
 from api.console.formatting import elapsed, plural, reveal_controls
 from api.console.forms import IDS, REASON, Done, Form, get_selection, report_bulk
 from api.console.halves import list_run_sections
-from api.console.pages.jobs import redirect_to_step
+from api.console.pages.jobs import format_result, redirect_to_step
 from api.console.routing import Context, action, page
 from api.jobs.routes import get_job
 from api.schemas import ReasonRequest
@@ -142,6 +142,7 @@ async def show_item(context: Context, item_id: UUID) -> View | Response:
         Facts(facts),
         Text("Warning", item.warning),
         Text("Wait reason", item.wait_reason, is_prose=True),
+        Text("Result", format_result(item.result)),
         Log("Last error", item.last_error),
         Table(item.blocked_by, related, title="Blocked by"),
         *list_attempts(item.id, item.attempt_history, item.last_error, is_skipped=item.reason == SKIPPED),

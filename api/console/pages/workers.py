@@ -128,7 +128,7 @@ async def list_run_workers(context: Context, run_id: UUID) -> View:
     steps = (await rest.list_run_workers(access, context.resources, run_id)).items
     run = await get_run_summary(access.conn, access.workspace_id, run_id)
     columns = [
-        Column("Step", lambda step: Lines(step.step_id, step.run), "m"),
+        Column("Step", lambda step: Lines(step.step_id, step.run.removeprefix(TASK_PREFIX)), "m"),
         Column("Online workers that can run it", _name_workers),
     ]
     table = Table(steps, columns, empty="No step of this run needs a worker.", key="step_id", wrap=True)

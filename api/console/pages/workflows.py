@@ -34,7 +34,7 @@ from api.console.pages.releases import load_release_blocks
 from api.console.pages.run_list import load_recent_chart, load_run_columns
 from api.console.pages.scan_form import INPUT, SCAN_TYPES, build_start_form, describe_missing_programs
 from api.console.routing import Context, action, page
-from api.console.run_inputs import list_input_fields
+from api.console.run_inputs import list_input_fields, list_number_options
 from api.console.workflow_graph import lay_out_workflow
 from api.definitions import routes as rest
 from api.definitions.schemas import NewDefinition
@@ -215,6 +215,7 @@ async def show_workflow(context: Context, definition_id: UUID) -> View:
         actions=[
             f"{path}/delete",
             *([] if workflow.release else [f"{path}/edit"]),
+            f"{path}/schedule",
             _get_start_path(workflow),
         ],
     )
@@ -328,6 +329,7 @@ async def start_definition(context: Context, definition_id: UUID) -> Form:
         *(scope_fields() if definition.needs_targets else ()),
         *([INPUT] if inputs is None else ()),
         Field("priority"),
+        *list_number_options(definition),
     ]
     warnings = await list_release_warnings(context.access.conn, context.access.workspace_id, saved.name)
     return build_start_form(context, " ".join([f"Run “{saved.name}”.", *warnings]), fields, inputs or ())

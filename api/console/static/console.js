@@ -218,6 +218,7 @@ function showForm(page) {
   dialog.replaceChildren(find("#action", page));
   if (!dialog.open) dialog.showModal();
   (find("[aria-invalid]", dialog) ?? find(".field :is(input, select, textarea)", dialog))?.focus();
+  if (!find("[aria-invalid]", dialog)) dialog.scrollTop = 0; // A long preview must be read from its start.
 }
 
 // The side panel shows a row's own page. While it is open, rows that leave the filter stay in their place.

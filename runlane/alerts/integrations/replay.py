@@ -13,7 +13,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import select, update
+from sqlalchemy import func, select, update
 
 from runlane.alerts.integrations.deliveries import (
     Draft,
@@ -222,6 +222,29 @@ async def replay_delivery(
     copy = await query.fetch_one(conn, _COPY_FOR_REPLAY, Delivery, [delivery_id])
     await _schedule_and_audit(conn, ref, audit, AuditAction.DELIVERY_REPLAY, str(delivery_id))
     return copy
+
+
+async def retry_delivery(
+    conn: Connection, workspace_id: UUID, delivery_id: UUID, audit: AuditContext
+) -> bool:
+    """Make the next attempt of a delivery due now, and end its integration's pause after failures.
+
+    A receiver's `Retry-After` still applies.
+
+    Returns:
+        False, without a change, if the delivery has ended, is being sent or has had no attempt.
+    """
+    ref = IntegrationRef(workspace_id, (await get_delivery(conn, workspace_id, delivery_id)).integration_id)
+    await _lock_active(conn, ref)
+    waiting = update(deliveries).filter_by(
+        workspace_id=workspace_id, id=delivery_id, state=DeliveryState.PENDING, claimed_at=None
+    )
+    due_at = func.least(deliveries.c.due_at, query.clock_timestamp())
+    if not await query.execute(conn, waiting.where(deliveries.c.attempts > 0).values(due_at=due_at)):
+        return False
+    await query.execute(conn, update(integrations).where(is_integration(ref)).values(paused_until=None))
+    await _schedule_and_audit(conn, ref, audit, AuditAction.DELIVERY_REPLAY, str(delivery_id))
+    return True
 
 
 async def replay_deliveries(

@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import Final
 from uuid import UUID, uuid4
 
-from sqlalchemy import delete, update
+from sqlalchemy import delete, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.core.crypto import EncryptedValue, Keyring
@@ -105,9 +105,11 @@ async def decrypt_secrets(conn: Connection, ref: IntegrationRef, keyring: Keyrin
     return IntegrationSecrets(values, signing_keys)
 
 
-async def has_credentials(conn: Connection, ref: IntegrationRef) -> bool:
-    """Return whether the integration has secrets other than signing keys."""
-    return await query.exists(conn, integration_secrets, _owned_by(ref), _IS_CREDENTIAL)
+async def list_credentials(conn: Connection, ref: IntegrationRef) -> list[str]:
+    """Return the names of the integration's secrets other than signing keys."""
+    secret = integration_secrets.c
+    names = select(secret.name).where(secret.workspace_id == ref.workspace_id, _owned_by(ref), _IS_CREDENTIAL)
+    return await query.fetch_values(conn, names.order_by(secret.name))
 
 
 async def delete_secrets(conn: Connection, ref: IntegrationRef, *conditions: Condition) -> None:

@@ -155,7 +155,7 @@ async def update_integration(
     if (wanted := row.filter.model_copy(update=changes.filter)) != row.filter:
         event_filter = await resolve_integration_filter(conn, ref.workspace_id, row.kind, wanted)
         values |= {"filter": event_filter.as_json()} if event_filter != row.filter else {}
-    if "config" in values and changes.secrets is None and await secrets.has_credentials(conn, ref):
+    if "config" in values and changes.secrets is None and await secrets.list_credentials(conn, ref):
         detail = "Supply the integration's secrets again when you change its configuration."
         raise Invalid(detail, code="integration.secrets", fields={"secrets": detail})
     name = changes.name or row.name

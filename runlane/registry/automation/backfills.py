@@ -62,6 +62,10 @@ UPDATE schedule_firings SET outcome = '{FiringOutcome.SKIPPED}', reason = $2
 WHERE schedule_id = $1 AND {_IS_WAITING}
 """
 
+_COUNT_WAITING: Final = f"""
+SELECT count(*) FROM schedule_firings WHERE workspace_id = $1 AND schedule_id = $2 AND {_IS_WAITING}
+"""
+
 _SCHEDULES: Final = f"""
 SELECT DISTINCT schedule_id FROM schedule_firings f
 WHERE {_IS_WAITING} AND NOT {is_held_sql("f.workspace_id")} AND {parking.is_due_sql(_LOOP, "f.schedule_id")}
@@ -121,6 +125,11 @@ async def cancel_backfill(
     if count := await query.execute(conn, _SKIP, schedule_id, "the backfill was cancelled"):
         await _audit(conn, schedule, audit, f"{count} cancelled")
     return count
+
+
+async def count_waiting(conn: Connection, workspace_id: UUID, schedule_id: UUID) -> int:
+    """Count the times that wait in a schedule's backfills."""
+    return int(await conn.fetchval(_COUNT_WAITING, workspace_id, schedule_id))
 
 
 async def _audit(conn: Connection, schedule: ScheduleRow, audit: AuditContext, value: str) -> None:

@@ -382,3 +382,11 @@ async def _publish(
         actor=audit.actor,
     )
     await outbox.insert(conn, [event])
+
+
+async def get_time_zones(conn: Connection, workspace_id: UUID, ids: Sequence[UUID]) -> dict[UUID, str]:
+    """Return the time zones of these schedules, also of deleted ones."""
+    statement = select(schedules.c.id, schedules.c.spec["time_zone"].astext).where(
+        schedules.c.workspace_id == workspace_id, query.any_of(schedules.c.id, ids)
+    )
+    return {row[0]: row[1] for row in await query.fetch_records(conn, statement)}

@@ -27,7 +27,7 @@ from runlane.registry.inspection.step_states import load_run_states
 from runlane.registry.inspection.waits import Wait
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.lifecycle.status_text import RunState
-from runlane.registry.runs.search import quote_words, summarize_input
+from runlane.registry.runs.search import find_matches, quote_words, summarize_input
 from runlane_sdk._engine.step_graph import WorkflowTool
 
 
@@ -79,12 +79,22 @@ async def list_best_matches(conn: Connection, workspace_id: UUID, text: str, lim
     found = await list_runs(conn, workspace_id, filters, page)
     if not found.items[1:]:
         return found
-    best = await list_runs(conn, workspace_id, RunFilter(key=text), page)
-    if not best.items:
-        whole_words = RunFilter(search=quote_words(text), ids=filters.matches or ())
-        best = await list_runs(conn, workspace_id, whole_words, page)
-    runs = {run.id: run for run in (*best.items, *found.items)}
+    best = await list_exact_matches(conn, workspace_id, filters, page)
+    runs = {run.id: run for run in (*best, *found.items)}
     return Page(list(runs.values())[:limit], found.next)
+
+
+async def list_exact_matches(
+    conn: Connection, workspace_id: UUID, filters: RunFilter, page: PageRequest
+) -> list[ListedRun]:
+    """Return the runs of a resolved search whose key is its text, or else those that have its whole words."""
+    text = filters.search or ""
+    best = await list_runs(conn, workspace_id, replace(filters, key=text), page)
+    if not best.items and filters.matches != []:
+        matches = await find_matches(conn, workspace_id, quote_words(text), filters.matches or ())
+        if matches:  # None means that they are too many to stand out.
+            best = await list_runs(conn, workspace_id, replace(filters, matches=matches), page)
+    return best.items
 
 
 async def _count_children(

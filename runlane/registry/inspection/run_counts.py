@@ -9,6 +9,7 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy import case, func, select
+from sqlalchemy.dialects.postgresql import aggregate_order_by
 
 from runlane.core.read_models import described, read_model
 from runlane.db import query
@@ -25,6 +26,7 @@ RECENT_DAYS: Final = 7
 MIN_INTERVALS: Final = 24
 MAX_INTERVALS: Final = 60
 MAX_CAUSES: Final = 1_000
+SAMPLE_SIZE: Final = 20
 
 _WIDTHS: Final = (
     *(timedelta(minutes=each) for each in (1, 5, 15)),
@@ -59,6 +61,18 @@ class FailureCounts:
 
     items: list[FailureCause] = described(f"The commonest first, and at most {MAX_CAUSES:,}.")
     runs: int = described("The number of failed runs, including those of any further causes.")
+
+
+@dataclass(frozen=True, slots=True)
+class FailureGroup:
+    """The failed runs of one workflow that have the same step and error type."""
+
+    workflow: str
+    failed_step: str | None
+    error_type: str
+    runs: int
+    latest_ids: list[UUID]
+    """At most `SAMPLE_SIZE` of the runs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +117,30 @@ async def count_failures(conn: Connection, workspace_id: UUID, filters: RunFilte
     rows = await query.fetch_records(conn, statement.limit(MAX_CAUSES))
     return FailureCounts(
         [query.to_row(row, FailureCause) for row in rows], int(rows[0]["total"]) if rows else 0
+    )
+
+
+async def group_failures(
+    conn: Connection, workspace_id: UUID, filters: RunFilter, limit: int
+) -> list[FailureGroup]:
+    """Count the failed runs among the matching ones by workflow, step and error type, the commonest first."""
+    run = job_histories.c
+    matches = select_runs(workspace_id, await resolve_filter(conn, workspace_id, filters))
+    failed = (
+        matches.where(run.status == RunStatus.FAILED)
+        .with_only_columns(
+            run.definition["name"].astext.label("workflow"),
+            run.failed_step,
+            ERROR_TYPE.label("error_type"),
+            run.id,
+        )
+        .subquery()
+    )
+    keys = failed.c["workflow", "failed_step", "error_type"]
+    latest = func.array_agg(aggregate_order_by(failed.c.id, failed.c.id.desc()))[1:SAMPLE_SIZE]
+    statement = select(*keys, func.count().label("runs"), latest.label("latest_ids")).group_by(*keys)
+    return await query.fetch_all(
+        conn, statement.order_by(func.count().desc(), *keys).limit(limit), FailureGroup
     )
 
 

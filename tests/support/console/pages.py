@@ -12,6 +12,7 @@ CONTENT: Final = {
     "/progress": "By severity",
     "/account": "Permission group operators",
     "/notifications": "Critical Environment file exposed",
+    "/notifications/rules": f"Only of the rule On call{HOSTILE}",
     "/findings": "Age Critical Environment file exposed",
     "/findings?view=groups": "Findings Critical Environment file exposed",
     "/findings/{finding_id}": f"Server: nginx/1.18.0{HOSTILE}",

@@ -151,6 +151,11 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
         "/integrations", kind="webhook", name=f"SIEM{label}", config={"url": "https://siem.example.com/hook"}
     )
     ids["delivery_id"] = await post(f"/integrations/{ids['integration_id']}/test")
+    rule = {"name": f"On call{label}", "min_severity": "high", "recipients": [MEMBER]}
+    ids["rule_id"] = (await caller.http.put("/v1/notifications/rules", json=rule)).json()["id"]
+    ids["mute_id"] = await post(
+        "/notifications/mutes", rule=rule["name"], for_s=86_400, reason=f"Move{label}"
+    )
     await Pipeline(pool, workspace_id).add(
         "advisories/nginx.json", osv(fixed="1.17.0", summary=f"Request smuggling{label}")
     )

@@ -6,6 +6,7 @@ from uuid import uuid4
 import pytest
 
 from api.console.formatting import mark_code
+from api.console.forms import Field, name_fields
 from api.console.graph_layout import lay_out
 from api.console.schedule_presets import PRESETS, from_cron, to_cron
 from runlane.core.read_models import from_json
@@ -67,3 +68,20 @@ def test_only_text_banners_are_listed() -> None:
     binary = ["J\ufffd\ufffd\ufffd\n8.0.36", r"J\x00\x00\x00\x0A8.0.36"]
 
     assert [omit_binary(banner) for banner in (*text, *binary)] == [*text, None, None]
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ("To allow that, add --intrusive, or wait.", "To allow that, add “Intrusive scan”, or wait."),
+        ("Name the pivot with `--pivot ship`.", "Name the pivot with “Repeat pivots”."),
+        ("Expected a number. `--input a:=VALUE` gives JSON", "Expected a number"),
+        ("Use `runlane scan --intrusive`.", None),
+        ("Host '--intrusive' is not valid.", None),
+        ("Start a worker with its module in --app.", None),
+    ],
+)
+def test_flags_in_an_error_become_the_fields_of_its_form(message: str, expected: str | None) -> None:
+    fields = [Field("intrusive", "Intrusive scan"), Field("pivots", "Repeat pivots")]
+
+    assert name_fields(message, fields) == (expected or message)

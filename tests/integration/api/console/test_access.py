@@ -128,9 +128,9 @@ async def test_other_workspaces_see_and_change_nothing(
                 response = await client.http.post(path, data={**values, **selection(path, ids)})
                 assert response.status_code in (200, 404), path
             elif path != "/live":
-                assert not re.search(r"acme\.test|alert\(1\)|job\.failed", (await client.open(path)).text), (
-                    path
-                )
+                # Every workspace can tick that type of event in a notification rule.
+                ours = r'acme\.test|alert\(1\)|(?<!"checkbox" name="type" value=")job\.failed'
+                assert not re.search(ours, (await client.open(path)).text), path
     assert await api.pool.fetchrow(_CHANGES, caller.workspace_id) == before
 
 

@@ -334,3 +334,14 @@ async def test_hostile_content_is_inert_and_fits_a_phone(api: ApiHarness, caller
     await expect(page.locator("pre", has_text="Server: ")).to_contain_text(f"{HOSTILE}⟦U+202E⟧")
     await tab.find("Triage").click()
     await expect(page.locator("dialog")).to_contain_text(HOSTILE)
+
+
+async def test_no_text_of_a_table_is_cut_off(tab: Tab, ids: dict[str, str]) -> None:
+    find_cut = """() => [...document.querySelectorAll("td, td *")]
+      .filter((node) => node.clientWidth > 1 && getComputedStyle(node).overflow !== "visible")
+      .filter((node) => node.scrollWidth > node.clientWidth + 1 || node.scrollHeight > node.clientHeight + 1)
+      .map((node) => node.textContent)"""
+    await browser.resize(tab.page, 1280)
+    for path in ("/keys", "/projects", "/runs", "/exposure", f"/targets/{ids['target_id']}", "/work-items"):
+        await tab.open(path)
+        assert await tab.page.evaluate(find_cut) == [], path

@@ -67,8 +67,9 @@ async def test_workflow_is_scheduled_and_listed_without_scans_until_there_is_a_t
     await flow.save("report", {"work": echo()})
     api = flow.runs.api
 
-    form = await console.open("/schedules/new")
-    created = await console.submit("/schedules/new", {"name": "Nightly", "input": '{"day": 1}'})
+    choice = await console.open("/schedules/new")
+    form = await console.submit(choice, {"workflow": select(choice, "option")[1].attributes["value"]})
+    created = await console.submit(form, {"name": "Nightly", "input": '{"day": 1}'})
     edited = await console.submit(links_of(created, "a[href$='/edit']")[0], {"name": "Daily"})
 
     assert "scan" not in text_of(form, "main").lower()

@@ -1,15 +1,16 @@
 """The form that starts a workflow sends what the person chose."""
 
+import json
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
 from typing import Any, Final, Literal
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, Field, ValidationError, create_model
 
 from tests.support.api_harness import ApiHarness, Caller
-from tests.support.console.client import ConsoleClient, select, text_of
+from tests.support.console.client import ConsoleClient, form_values, links_of, select, text_of
 from tests.support.registry.triggers import save
 
 pytestmark = pytest.mark.integration
@@ -123,3 +124,84 @@ async def test_open_schema_is_entered_as_json(
     schema = {"type": "object", "properties": {"a": {"type": "integer"}}, "additionalProperties": True}
     await console.submit(await save_form(caller, input_schema=schema), {"input": '{"a": 1, "b": null}'})
     assert await api.pool.fetchval(LAST_INPUT) == {"a": 1, "b": None}
+
+
+class Sale(BaseModel):
+    price: Decimal = Field(gt=0, le=100)
+    tip: Decimal | None = None
+    fees: dict[str, list[Decimal]] = {}
+
+
+async def test_decimal_is_refused_beside_its_field_exactly_if_the_worker_would_refuse_it(
+    api: ApiHarness, caller: Caller, console: ConsoleClient
+) -> None:
+    form = await console.open(await save_form(caller, input_schema=Sale.model_json_schema()))
+    texts = [
+        "-5",
+        "0",
+        "1,50",
+        "abc",
+        "NaN",
+        "Infinity",
+        "100.01",
+        "100",
+        "0.001",
+        " 1.50 ",
+        "1e1",
+        "1_0",
+        "+2",
+    ]
+    for text in texts:
+        for name, typed, value in (
+            ("price", text, text),
+            ("tip", text, text),
+            ("fees", json.dumps({"post": ["1", text]}), {"post": ["1", text]}),
+        ):
+            response = await console.submit(form, {"input_price": "1", f"input_{name}": typed})
+            marked = [node.attributes["name"] for node in select(response, "[aria-invalid]")]
+            try:
+                Sale.model_validate({"price": "1", name: value})
+            except ValidationError:
+                assert marked == [f"input_{name}"], (name, text)
+            else:
+                assert (marked, (await api.pool.fetchval(LAST_INPUT))[name]) == ([], value)
+
+
+async def test_text_can_be_sent_to_a_field_that_only_looks_like_a_decimal(
+    api: ApiHarness, caller: Caller, console: ConsoleClient
+) -> None:
+    schema = create_model("Limit", limit=(float | str, ...)).model_json_schema()
+    form = await save_form(caller, input_schema=schema)
+
+    refused = await console.submit(form, {"input_limit": "auto"})
+    await console.submit(refused, {"as_typed": "true"})
+
+    assert refused.status_code == 422
+    assert await api.pool.fetchval(LAST_INPUT) == {"limit": "auto"}
+    assert not select(await console.open(await save_form(caller, inputs={"a": "number"})), "[name=as_typed]")
+
+
+async def test_error_in_json_input_is_shown_beside_it(caller: Caller, console: ConsoleClient) -> None:
+    form = await save_form(caller, input_schema=Sale.model_json_schema() | {"additionalProperties": True})
+
+    refused = await console.submit(form, {"input": '{"price": "-5"}'})
+
+    assert text_of(refused, "#field-input-note") == "price: Enter a number that is greater than 0."
+
+
+async def test_schedule_of_a_workflow_has_its_input_fields_and_no_checks(
+    api: ApiHarness, caller: Caller, console: ConsoleClient
+) -> None:
+    form = (await save_form(caller, input_schema=Sale.model_json_schema())).replace("/start", "/schedule")
+    stored = "SELECT run -> 'input' ->> 'price' FROM schedules"
+
+    refused = await console.submit(form, {"name": "Daily", "input_price": "1,50"})
+    created = await console.submit(refused, {"input_price": "1.50"})
+    editor = await console.open(links_of(created, "a[href$='/edit']")[0])
+
+    assert "not a number" in text_of(refused, "#field-input_price-note")
+    assert "Checks" not in text_of(created)
+    assert (form_values(editor)["input_price"], await api.pool.fetchval(stored)) == (["1.50"], "1.50")
+    assert select(await console.submit(editor, {"input_price": "-1"}), "#field-input_price[aria-invalid]")
+    await console.submit(editor, {"input_price": "2.00"})
+    assert await api.pool.fetchval(stored) == "2.00"
