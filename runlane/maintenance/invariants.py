@@ -247,7 +247,7 @@ INVARIANTS: Final = (
         WHERE (u.closed_at IS NULL OR a.claimed_at < u.closed_at) AND NOT (
           -- An approval that is asked again was closed by its first decision.
           u.tool_id = '{WorkflowTool.APPROVAL}' AND EXISTS (
-            SELECT FROM jobs WHERE (run_id, step_id, generation, status) = (u.run_id, u.step_id, 0, 'completed')
+            SELECT FROM jobs WHERE (run_id, step_id, status) = (u.run_id, u.step_id, 'completed')
               AND completed_at <= a.claimed_at)) AND (
           u.tolerance IS NULL OR j.toolset = '{WORKFLOW_TOOLSET}' OR EXISTS (
             SELECT FROM jobs e

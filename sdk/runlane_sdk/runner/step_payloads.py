@@ -795,7 +795,7 @@ class _Input:
         if self._is_refusal(error):
             detail = f"{detail} Start a run with a corrected input."
             raise InvalidInput.from_validation(error, detail, WRONG_ARGUMENTS) from None
-        detail = f"{detail} Start a worker with the code that the run began with, add a conversion, or cancel the run."
+        detail = f"{detail} Start a worker with the run's own code, add a conversion, or cancel the run."
         raise InvalidInput.from_validation(error, detail, UNREADABLE) from None
 
 

@@ -1,0 +1,134 @@
+"""A parent keeps the signals for its child until that starts."""
+
+import asyncio
+
+import pytest
+
+from tests.support.registry.shops import CART, call
+from tests.support.registry.task_steps import echo
+
+pytestmark = pytest.mark.integration
+
+ADA = {"customer": "ada"}
+CHECKOUT = {"inputs": CART["inputs"], "jobs": {"open": echo(), "paid": call("cart", "open")}}
+SINGLE = {
+    "key": CART["key"],
+    "inputs": CART["inputs"],
+    "reuse": True,
+    "jobs": {"click": {"run": "receive", "config": {"schema": {"type": "string"}}}},
+}
+
+
+async def begin(shop, **changes):
+    await shop.save("checkout", CHECKOUT, **changes)
+    run_id = await shop.start("checkout", **ADA)
+    await shop.claim()
+    return run_id
+
+
+async def send(shop, run_id, value, key=None, child="paid", step_id="click"):
+    """Return the code of the refusal, if there is one."""
+    body = {"value": value, "key": key or str(value)} | ({"child": child} if child else {})
+    return (await shop.post(run_id, f"steps/{step_id}/send", **body)).get("code")
+
+
+async def find_child(shop):
+    await shop.claim()
+    return [run for run in await shop.list_runs() if run.name == "cart"][-1].id
+
+
+async def credit_all(shop):
+    credited = []
+    while tasks := await shop.find("add"):
+        credited.append(await shop.engine.read_argument(tasks[0].id))
+        await shop.do("add", result=ADA)
+    return credited
+
+
+async def test_messages_count_once_before_and_after_the_start_and_over_both_routes(shop):
+    parent = await begin(shop)
+    assert [await send(shop, parent, value) for value in "aab"] == [None] * 3
+    await shop.do("open")
+    child = await find_child(shop)
+
+    assert [await send(shop, child, value, child=None) for value in "ac"] == [None] * 2
+    assert [await send(shop, parent, value) for value in "bcd"] == [None] * 3
+    assert await send(shop, parent, "other", key="c") == "step.received"
+
+    assert await credit_all(shop) == list("abcd")
+    assert await send(shop, parent, "e") is None
+    assert await credit_all(shop) == ["e"]
+    assert not (await shop.get(parent))["unread_values"]
+
+
+async def test_messages_that_race_with_the_start_count_once(server):
+    parent = await begin(server)
+    await server.do("open")
+
+    async def send_all():
+        assert not any(await asyncio.gather(*(send(server, parent, value) for value in "aabc")))
+
+    await server.flow.race(send_all)
+
+    assert sorted(await credit_all(server)) == list("abc")
+
+
+async def test_signal_for_a_child_that_never_starts_is_unread_and_reaches_the_rerun(shop):
+    parent = await begin(shop)
+    await send(shop, parent, "a")
+    await shop.do("open", "fail")
+
+    assert (await shop.get(parent))["unread_values"] == {"paid.click": 1}
+    if hasattr(shop, "pool"):
+        assert await shop.pool.fetchval("SELECT count(*) FROM outbox WHERE type LIKE '%run.held'") == 1
+    assert await send(shop, parent, "b") == "step.closed"
+    rerun = await shop.rerun(parent, failed=True)
+    await shop.do("open")
+
+    assert await credit_all(shop) == ["a"]
+    assert not (await shop.get(rerun))["unread_values"]
+
+
+async def test_signal_that_a_reused_child_cannot_take_is_unread_until_it_is_discarded(shop):
+    await shop.save("cart", SINGLE)
+    await send(shop, await shop.start("cart", **ADA), "a", child=None)
+    parent = await begin(shop)
+    await send(shop, parent, "b")
+    await shop.do("open")
+    details = await shop.get(parent)
+    assert (details["status"], details["unread_values"]) == ("completed", {"paid.click": 1})
+
+    await shop.post(parent, "steps/paid/settle", reason="Refunded by hand")
+
+    assert not (await shop.get(parent))["unread_values"]
+
+
+async def test_parent_refuses_what_its_child_would(shop):
+    await shop.save("cart", SINGLE)
+    parent = await begin(shop)
+
+    assert await send(shop, parent, 7) == "step.value"
+    assert await send(shop, parent, "a", step_id="tap") == "step.not_receive"
+    assert await send(shop, parent, "a", child="open") == "step.not_child"
+    assert [await send(shop, parent, value) for value in "ab"] == [None, "step.received"]
+    await shop.do("open")
+    assert await shop.read_statuses(parent) == ["completed"]
+
+
+async def test_fan_out_of_children_is_refused(shop):
+    await shop.save("cart", SINGLE)
+    children = {"run": "child", "for_each": "open", "needs": ["open"], "config": {"workflow": "cart"}}
+    parent = await begin(shop, jobs={"open": echo(), "paid": children})
+
+    assert await send(shop, parent, "a") == "step.not_child"
+
+
+async def test_each_parent_keeps_its_own_signals(shop):
+    ada = await begin(shop)
+    ben = await shop.start("checkout", customer="ben")
+    await send(shop, ada, "a", key="1")
+    await send(shop, ben, "b", key="1")
+
+    await shop.do("open", run_id=ben)
+
+    assert await shop.engine.read_argument((await shop.do("add")).id) == "b"
