@@ -40,16 +40,16 @@ WORKDIR /src
 COPY LICENSE README.md pyproject.toml ./
 COPY activities activities
 COPY api api
+COPY deploy/build_hook.py deploy/
 COPY lanes lanes
 COPY migrations migrations
 COPY runlane runlane
-COPY sdk/LICENSE sdk/README.md sdk/pyproject.toml sdk/
 COPY sdk/runlane_sdk sdk/runlane_sdk
 COPY workflows workflows
 # Becomes the local part of the version: 0.4.0+REVISION.
 ARG REVISION=dev
 RUN sed -i "s/^version = \"[^\"]*/&+$REVISION/" pyproject.toml \
-    && /build/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /dist ./sdk . \
+    && /build/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /dist . \
     && pip install --compile --no-deps --no-index --root /staged /dist/*.whl
 
 # Runlane's own code is a separate layer, so that two versions share the rest.

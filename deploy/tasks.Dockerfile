@@ -13,7 +13,8 @@ RUN cd /opt/tasks \
     && find /etc/ssl/certs/ca-certificates.crt /src/files -type f -exec awk 1 {} + >/etc/ssl/downloads.pem \
     && export PIP_CERT=/etc/ssl/downloads.pem \
     && python -m venv --without-pip .venv \
-    && echo /opt/runlane/lib/python*/site-packages >"$(echo .venv/lib/python*/site-packages)/runlane.pth" \
+    && site=$(echo /opt/runlane/lib/python*/site-packages) \
+    && printf '%s\n' "$site" "$site/runlane/_parts/sdk" >"$(echo .venv/lib/python*/site-packages)/runlane.pth" \
     && if [ -f requirements.txt ]; then .venv/bin/python -m pip install -r requirements.txt; fi
 
 # A second stage keeps a password in PIP_INDEX_URL out of the image's history.

@@ -2,5 +2,3 @@
 
 `runlane.bridge.bus` defines the terms.
 """
-
-# Part of Runlane: runlane.cli.packages looks for this line.

@@ -12,7 +12,6 @@ import os
 import sys
 from collections.abc import Callable
 from functools import cache
-from importlib.util import find_spec
 from typing import Annotated, Final
 
 from runlane.core.processes import prefer_own_packages
@@ -20,12 +19,6 @@ from runlane.core.processes import prefer_own_packages
 prefer_own_packages()  # Before the first import of a library.
 
 import typer
-
-if find_spec("runlane_sdk") is None:  # pyproject.toml explains why installers do not add it.
-    raise SystemExit(
-        "error: The Runlane SDK is not installed.\n"
-        "  try: pip install dist/runlane_sdk-*.whl, or pip install ./sdk in a checkout"
-    )
 
 from runlane.cli.commands import (
     advisories,
@@ -67,7 +60,7 @@ from runlane.cli.commands import (
 from runlane.cli.errors import CommandError, ExitCode, from_runlane_error
 from runlane.cli.help import RootGroup
 from runlane.cli.output import print_error
-from runlane.cli.packages import check_packages, describe_missing_server, lacks_server_extra
+from runlane.cli.packages import describe_missing_server, lacks_server_extra
 from runlane.core.errors import RunlaneError
 from runlane_sdk.errors import NotConfigured
 
@@ -208,7 +201,6 @@ def main() -> None:
     gc.set_threshold(GC_THRESHOLD)
     atexit.register(gc.freeze)  # Collecting the imported modules at exit would take most of a second.
     try:
-        check_packages()
         _check_arguments(sys.argv[1:])
         _app_for(sys.argv[1] if len(sys.argv) > 1 else "")()
     except CommandError as error:

@@ -29,6 +29,7 @@ from runlane.db import parking
 from runlane.db.connection import Connection, open_pool, open_transaction
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.knowledge.feeds import service as feed_service
+from runlane.local.doctor.temporal import format_cli_command
 from runlane.local.embedded.errors import StackError
 from runlane.local.embedded.processes import rotate_log
 from runlane.local.embedded.selection import WHEELS_NOTICE, uses_wheels
@@ -194,6 +195,7 @@ async def _print_endpoints(platform: Platform) -> None:
     note(f"CLI profile   {platform.settings.state_dir / PROFILE_FILE}")
     if profile.temporal_ui_url:
         note(f"Temporal UI   {profile.temporal_ui_url}")
+    note(f"Temporal CLI  {format_cli_command(platform.settings)}")
 
 
 async def _show(platform: Platform) -> None:

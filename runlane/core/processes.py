@@ -15,6 +15,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+_PACKAGE: Final = Path(__file__).parents[1]
+SOURCE_ROOT: Final = _PACKAGE / "_parts" if (_PACKAGE / "_parts").is_dir() else _PACKAGE.parent
+"""The folder with `api`, `workflows`, `sdk` and the like: part of the wheel, or else the checkout."""
+
 _IS_LINUX: Final = sys.platform == "linux"
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _MAX_KILL_PASSES: Final = 50
@@ -39,15 +43,15 @@ def python_argv(
 
 
 def prefer_own_packages() -> None:
-    """Put Runlane's folder first on `sys.path`, and the entries of PYTHONPATH last.
+    """Put Runlane's private packages and its own SDK first on `sys.path`, and the entries of PYTHONPATH last.
 
-    Otherwise an application's `api/`, `redis.py` or version of a library would replace Runlane's.
+    Otherwise an application's `api/`, `redis.py`, SDK or version of a library would replace Runlane's.
     The variable stays as it is, because handler processes need it to import those modules.
     """
-    folder = str(Path(__file__).parents[2])
+    own = [str(SOURCE_ROOT), str(SOURCE_ROOT / "sdk")]
     foreign = {os.path.abspath(each) for each in os.environ.get("PYTHONPATH", "").split(os.pathsep)}
-    others = (entry for entry in sys.path if entry != folder)
-    sys.path[:] = [folder, *sorted(others, key=lambda entry: entry in foreign)]
+    others = (entry for entry in sys.path if entry not in own)
+    sys.path[:] = [*own, *sorted(others, key=lambda entry: entry in foreign)]
 
 
 def lower_limit(kind: int, value: int | None) -> None:

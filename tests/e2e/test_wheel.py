@@ -15,9 +15,16 @@ import pytest
 from packaging.utils import canonicalize_name
 
 from deploy.dist import UV, read_lock
-from tests.e2e.commands import find_processes
-from tests.support.paths import ROOT
-from tests.support.servers.sources import stack_environment
+from tests.support.installation import (
+    APPROVE,
+    build_environment,
+    read_steps,
+    run_shell,
+    run_steps,
+    write_files,
+)
+from tests.support.paths import PACKAGES, ROOT
+from tests.support.servers.sources import WHEELS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -53,12 +60,6 @@ SAVE_OUTCOME = """
 timeout 120 sh -c 'until runlane notification list | grep "Critical: Exposed .env"; do sleep 1; done'
 runlane finding show "$finding" > finding.txt
 runlane finding show "$finding" --json > finding.json
-"""
-APPROVE = """
-timeout 120 sh -c 'until runlane run show | grep "awaits approval"; do sleep 1; done'
-runlane run step approve @last review
-runlane run watch
-runlane run show    # Prints: "Deployed app-1.4.tar"
 """
 LIST_FINDINGS = "runlane finding list    # Prints: exposed-env\n"
 ADD_WORKER = """
@@ -109,43 +110,16 @@ small/bin/runlane admin serve api 2>&1 || true    # Prints: needs Runlane's extr
 """
 
 
-def read_steps(page: str) -> list[str]:
-    """Return a shell script for each block of commands, and for each file that the page says to save."""
-    text = (ROOT / "docs" / page).read_text()
-    blocks = re.findall(r'^```(?:sh|\w+ title="(\S+)")\n(.*?)^```$', text, re.DOTALL | re.MULTILINE)
-    return [f"cat > {name} <<'EOF'\n{body}EOF\n" if name else body for name, body in blocks]
-
-
-def write_files(folder: Path, files: dict[str, str]) -> None:
-    for name, source in files.items():
-        (folder / name).parent.mkdir(exist_ok=True)
-        (folder / name).write_text(source)
-
-
-def run_shell(script: str, folder: Path, release: Path) -> subprocess.CompletedProcess[str]:
-    """Run a script that must succeed, with the release's environment instead of the checkout's."""
-    env = {
-        name: value
-        for name, value in stack_environment().items()
-        if not name.startswith(("PYTHON", "PYTEST"))
-    }
-    path = [str(release / "runlane-env/bin"), str(Path(sys.executable).parent), env["PATH"]]
-    env |= {"PATH": os.pathsep.join(path), "PIP_COMPILE": "0"}
-    result = subprocess.run(["sh", "-ec", script], cwd=folder, env=env, capture_output=True, text=True)
-    assert result.returncode == 0, result.stdout + result.stderr
-    return result
+def build_release_environment(release: Path) -> dict[str, str]:
+    return build_environment(release / "runlane-env/bin") | WHEELS
 
 
 def run_tutorial(steps: list[str], folder: Path, release: Path) -> subprocess.CompletedProcess[str]:
-    """Run the steps and check the output that their comments promise. The last step always runs."""
+    """Run the steps with the release's command, and with its wheel instead of the SDK's Git URL."""
     shutil.copytree(release / "dist", folder / "dist")
-    script = f"stop() {{\n{steps[-1]}}}\ntrap 'set +e; stop' EXIT\n" + "echo @step\n".join(steps)
-    result = run_shell(script, folder, release)
-    for step, output in zip(steps, result.stdout.split("@step\n"), strict=True):
-        for promised in re.findall(r"# Prints: (.*)", step):
-            assert re.search(rf"(?<!\S){re.escape(promised)}(?!\w)", output), output
-    assert find_processes(folder) == []
-    return result
+    wheel = next(folder.glob("dist/runlane_sdk-*.whl")).as_uri()
+    steps = [step.replace("git+REPOSITORY_URL#subdirectory=sdk", wheel) for step in steps]
+    return run_steps(steps, folder, build_release_environment(release))
 
 
 @pytest.fixture(scope="module")
@@ -156,19 +130,25 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     subprocess.run([sys.executable, ROOT / "deploy/dist.py"], cwd=folder, env=env, check=True)
     # uv has the packages in its cache, whereas pip would take a minute or more.
     pip = f'pip() {{ UV_SYSTEM_CERTS=true "{UV}" pip "$@"; }}\n'
-    run_shell(pip + "".join(read_steps("install.md")), folder, folder)
+    (install,) = read_steps("install.md", "Install the tested versions")
+    run_shell(pip + install.replace("[server]", "[embedded]"), folder, build_environment())
     assert (folder / "runlane-env/bin/runlane").exists()
     return folder
 
 
 def test_wheels_are_complete_and_share_no_file(release: Path) -> None:
     contents = []
-    for source, pattern in ((ROOT, "runlane-*.whl"), (ROOT / "sdk", "runlane_sdk-*.whl")):
+    parts = {f"runlane/_parts/{name}": ROOT / name for name in (*PACKAGES, "sdk/runlane_sdk")}
+    layouts = {
+        "runlane-*.whl": {"runlane": ROOT / "runlane", **parts},
+        "runlane_sdk-*.whl": {"runlane_sdk": ROOT / "sdk/runlane_sdk"},
+    }
+    for pattern, folders in layouts.items():
         with ZipFile(next((release / "dist").glob(pattern))) as wheel:
             names = set(wheel.namelist())
-        packages = {name.partition("/")[0] for name in names}
-        paths = [path for package in packages for path in (source / package).rglob("*") if path.is_file()]
-        assert {str(path.relative_to(source)) for path in paths if "__pycache__" not in path.parts} <= names
+        for target, source in folders.items():
+            paths = [path for path in source.rglob("*") if path.is_file() and "__pycache__" not in path.parts]
+            assert {f"{target}/{path.relative_to(source)}" for path in paths} <= names
         assert any(name.endswith(".dist-info/licenses/LICENSE") for name in names)
         contents.append(names)
 
@@ -182,7 +162,7 @@ def test_installation_has_the_locked_versions(release: Path) -> None:
     installed = {(canonicalize_name(each.name), each.version) for each in map(Distribution.at, folders)}
     locked = {(pin.name, str(pin.specifier).removeprefix("==")) for pin in read_lock("requirements.lock")}
 
-    assert {name for name, _ in installed - locked} - {"pip", "setuptools"} == {"runlane", "runlane-sdk"}
+    assert {name for name, _ in installed - locked} - {"pip", "setuptools"} == {"runlane"}
 
 
 def test_worker_without_the_server_is_small_and_runs_an_application(release: Path, tmp_path: Path) -> None:
@@ -207,8 +187,9 @@ def test_demo_runs_in_another_application_without_a_browser(release: Path, tmp_p
         write_files(tmp_path, {f"bin/{name}": '#!/bin/sh\n[ "$1" = --version ] && echo Chromium 1.0\n'})
         (tmp_path / "bin" / name).chmod(0o755)
     env = 'env -i HOME="$PWD" PATH="$PWD/bin:$PATH" RUNLANE_SERVER_DISTRIBUTOR=wheels'
+    command = f"{env} runlane demo --json --base 127.29.0.0/24"
 
-    demo = run_shell(f"{env} runlane demo --json --base 127.29.0.0/24", tmp_path, release)
+    demo = run_shell(command, tmp_path, build_release_environment(release))
 
     result = json.loads(demo.stdout)["scan"]
     assert (result["status"], result["missing"], result["unexpected"]) == ("completed", [], [])
@@ -232,7 +213,7 @@ def test_scan_tutorial_ends_with_a_resolved_finding(release: Path, tmp_path: Pat
 def test_readme_leads_to_a_finding_and_a_finished_workflow(release: Path, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
-    *workflow, scan = [step.replace("8099", port) for step in read_steps("../README.md")]
+    _install, *workflow, scan = [step.replace("8099", port) for step in read_steps("../README.md")]
 
     run_tutorial(
         [*workflow, APPROVE, scan, LIST_FINDINGS, "runlane down\nkill $! || true\nwait\n"], tmp_path, release

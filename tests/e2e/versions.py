@@ -19,7 +19,6 @@ from temporalio.client import WorkflowHistory
 
 from deploy.dist import UV
 from runlane.cli.client import PROFILE_FILE, ApiClient, ClientProfile, read_profile
-from runlane.cli.packages import PACKAGES
 from runlane.core import names
 from runlane.db.connection import open_pool
 from runlane.local.embedded.urls import running_environment
@@ -27,7 +26,7 @@ from runlane_sdk import Client
 from tests.e2e.commands import find_processes, run_command
 from tests.e2e.installation_client import LIMIT_S, InstallationClient, task_environment
 from tests.replay.description import describe
-from tests.support.paths import ROOT
+from tests.support.paths import PACKAGES, ROOT
 from tests.support.scanner.probe_servers import WebServer
 from tests.support.waiting import until
 from tests.support.work import restore_tasks

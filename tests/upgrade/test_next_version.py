@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from runlane.cli.packages import PACKAGES
 from runlane.maintenance.invariants import check
 from runlane.maintenance.migrate import head
 from tests.e2e.installation_client import build_release
@@ -21,7 +20,7 @@ from tests.e2e.versions import (
     start_paused_scan,
     wait_for_completion,
 )
-from tests.support.paths import ROOT
+from tests.support.paths import PACKAGES, ROOT
 from tests.support.scanner.probe_servers import Reply, Request, WebServer, page, serve_http
 from tests.support.work import restore_tasks
 

@@ -12,13 +12,13 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final
 
-import runlane
 from runlane.cli.client import ApiClient, Json, get_field
 from runlane.cli.demo.polling import wait_for
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import note
 from runlane.cli.reports import list_causes
 from runlane.core.names import RUN_PREFIX
+from runlane.core.processes import SOURCE_ROOT
 
 APPLICATION: Final = "shop"
 WORKFLOW: Final = "checkout"
@@ -69,11 +69,9 @@ def _group_by_step(entries: list[str]) -> list[list[str]]:
 
 def install_example(folder: Path) -> None:
     """Copy `examples/orders` to `folder`, where its services keep their books."""
-    package = Path(runlane.__file__).parent
-    root = package if (package / "examples").is_dir() else package.parent  # A wheel, or a checkout.
     folder.mkdir()
     for name in _FILES:
-        shutil.copyfile(root / "examples/orders" / name, folder / name)
+        shutil.copyfile(SOURCE_ROOT / "examples/orders" / name, folder / name)
 
 
 class Shop:

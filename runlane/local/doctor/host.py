@@ -39,7 +39,7 @@ def _check_supervisor(state_dir: Path) -> list[CheckResult]:
     """Check that the process which restarts a local installation's other processes is running."""
     if not list_supervised(state_dir):
         return []
-    from runlane.local.embedded.state import lock_holder  # Needs the `embedded` extra.
+    from runlane.local.embedded.state import lock_holder
 
     holder = lock_holder(state_dir)
     if holder and not holder.is_suspended():
@@ -117,18 +117,18 @@ def _check_variables() -> CheckResult:
 
 def _check_embedded_server(server: str, settings: Settings) -> CheckResult:
     title = f"embedded {server}"
+    names = [name.removeprefix("RUNLANE_").lower() for name in EXTERNAL_VARIABLES[server]]
     try:
         binary = predict_binary(settings.state_dir, server, os.environ)
+        missing = CheckResult(title, CheckLevel.OK, "`runlane up` will install it from conda-forge.")
     except ServerNotFound as error:
-        if any(
-            getattr(settings, name.removeprefix("RUNLANE_").lower()) for name in EXTERNAL_VARIABLES[server]
-        ):
-            return CheckResult(title, CheckLevel.OK, "Not installed and not needed.")
-        return CheckResult(title, CheckLevel.WARN, f"Needed only by `runlane up`. {error.detail}")
+        binary = None
+        missing = CheckResult(title, CheckLevel.WARN, f"Needed only by `runlane up`. {error.detail}")
     except StackError as error:
         return CheckResult(title, CheckLevel.FAIL, error.detail)
     if binary is None:
-        return CheckResult(title, CheckLevel.OK, "`runlane up` will install it from conda-forge.")
+        is_external = any(getattr(settings, name) for name in names)
+        return CheckResult(title, CheckLevel.OK, "Not installed and not needed.") if is_external else missing
     detail = f"{binary} ({binary.distributor}: {binary.path})"
     if binary.distributor is Distributor.WHEELS:
         detail += ", only for trying Runlane"

@@ -3,6 +3,7 @@
 import asyncio
 import re
 import secrets
+import shlex
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Final
@@ -51,13 +52,22 @@ _PROBE_METHOD: Final = "/temporal.api.workflowservice.v1.WorkflowService/GetSyst
 """Temporal serves this method to anyone, whereas the gateway requires a token."""
 
 
+def format_cli_command(settings: Settings) -> str:
+    """Return a command of Temporal's CLI with the options that lead it to this installation."""
+    config = settings.temporal
+    return shlex.join(
+        ["temporal", "workflow", "list", "--address", config.address, "--namespace", config.namespace]
+    )
+
+
 async def check_temporal(settings: Settings) -> list[CheckResult]:
     """Check Temporal's capabilities, search attributes, task queue partitions and fairness."""
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_S):
             client = await temporal.connect(settings.temporal)
             checks = [*await _check_capabilities(client), await _check_search_attributes(client)]
-        return [*checks, *await _check_task_queues(client)]
+        command = CheckResult("temporal cli", CheckLevel.OK, format_cli_command(settings))
+        return [command, *checks, *await _check_task_queues(client)]
     except (RPCError, RuntimeError, TimeoutError) as error:
         detail = f"{settings.temporal_address}: {describe_error(error)} {TEMPORAL_REMEDY}"
         return [CheckResult("temporal setup", CheckLevel.FAIL, detail)]

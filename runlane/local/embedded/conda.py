@@ -7,6 +7,7 @@ import os
 import shutil
 import stat
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -14,11 +15,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TextIO
 
-from runlane.core.processes import kill_group
+from runlane.core.processes import kill_group, python_argv
 from runlane.local.embedded.errors import StackError
 
 INSTALL_TIMEOUT_S: Final = 1200.0
 PROGRESS_INTERVAL_S: Final = 10.0
+
+ALTERNATIVES: Final = (
+    "If this machine cannot reach conda-forge, set HTTPS_PROXY, or a mirror as `channel_alias` in "
+    "~/.condarc. A new state folder can also use the servers of Runlane's extra `embedded`, which come from "
+    "PyPI, or your own. See docs/install.md."
+)
 
 _LOCK_POLL_S: Final = 0.2
 _COMPLETE_MARKER: Final = ".complete"
@@ -34,6 +41,8 @@ class PackageSet:
     specs: tuple[str, ...]
     size: str
     """The approximate size, for the progress message."""
+    lock: Path | None = None
+    """The pinned builds. Machines that have the environment get new pins only if `specs` changes too."""
 
     @property
     def folder_name(self) -> str:
@@ -44,17 +53,8 @@ class PackageSet:
 PACKAGES: Final = PackageSet(
     ("postgresql=18", "valkey-server=9.1", "temporalio-cli=1.7", "garage=2.2"),
     "110 MB download, 800 MB on disk",
+    Path(__file__).with_name("conda.lock"),
 )
-
-
-def find_installer(env: Mapping[str, str]) -> str | None:
-    """Return the path of micromamba, mamba or conda, or None if none is installed.
-
-    This looks at `MAMBA_EXE` and `CONDA_EXE` as well as PATH, because the programs are often not on PATH.
-    """
-    programs = ("micromamba", env.get("MAMBA_EXE"), "mamba", "conda", env.get("CONDA_EXE"))
-    found = (shutil.which(program, path=env.get("PATH", "")) for program in programs if program)
-    return next(filter(None, found), None)
 
 
 def prefix(packages: PackageSet, env: Mapping[str, str]) -> Path:
@@ -91,18 +91,12 @@ async def install(packages: PackageSet, env: Mapping[str, str], report: Report) 
     """Install the servers unless they are in the cache. Concurrent callers wait for one installation.
 
     Raises:
-        StackError: There is no installer, the cache is unsafe or not writable, or the installer failed or
-            timed out.
+        StackError: The cache is unsafe or not writable, or the download failed or timed out.
     """
     check_ownership(packages, env)
     if is_installed(packages, env):
         return
-    installer, folder = find_installer(env), prefix(packages, env)
-    if installer is None:
-        raise StackError(
-            "Neither micromamba nor conda is on PATH. Install one of them so that Runlane can download "
-            "PostgreSQL and its other servers from conda-forge."
-        )
+    folder = prefix(packages, env)
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         check_ownership(packages, env)  # Another user may have created it in the meantime.
@@ -112,11 +106,11 @@ async def install(packages: PackageSet, env: Mapping[str, str], report: Report) 
             async with asyncio.timeout(INSTALL_TIMEOUT_S):
                 await _acquire(lock, report)
                 if not is_installed(packages, env):
-                    await _create_environment(installer, packages, env, lock, report)
+                    await _create_environment(packages, env, lock, report)
     except TimeoutError as error:
         raise StackError(
             f"Installing the servers from conda-forge did not finish within {INSTALL_TIMEOUT_S:g} s. "
-            "Check the network connection and try again."
+            f"{ALTERNATIVES}"
         ) from error
     except OSError as error:
         raise StackError(
@@ -137,21 +131,22 @@ async def _acquire(lock: TextIO, report: Report) -> None:
 
 
 async def _create_environment(
-    installer: str, packages: PackageSet, env: Mapping[str, str], lock: TextIO, report: Report
+    packages: PackageSet, env: Mapping[str, str], lock: TextIO, report: Report
 ) -> None:
     folder = prefix(packages, env)
     log_path = folder.with_suffix(".log")
     report(f"Installing the servers from conda-forge into {folder} (once; {packages.size})…")
     # An environment cannot be renamed, so it is built in place and an interrupted one is discarded.
     await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
-    options = ("--yes", "--prefix", str(folder), "--override-channels", "--channel", "conda-forge")
+    options = ["--prefix", str(folder), *(["--lock", str(packages.lock)] if packages.lock else [])]
+    has_progress_bar = sys.stderr.isatty()
     with log_path.open("wb") as log_file:
         # If asyncio's own launch is cancelled, the installer's children survive and keep the lock.
         process = subprocess.Popen(  # noqa: ASYNC220
-            [installer, "create", *options, *packages.specs],
+            python_argv("runlane.local.embedded.conda_installer", *options, *packages.specs),
             stdin=subprocess.DEVNULL,
             stdout=log_file,
-            stderr=subprocess.STDOUT,
+            stderr=sys.stderr if has_progress_bar else subprocess.STDOUT,
             env={name: value for name, value in env.items() if not name.startswith("RUNLANE_")},
             pass_fds=[lock.fileno()],  # If this process is killed, the installer keeps the lock.
             start_new_session=True,
@@ -163,12 +158,14 @@ async def _create_environment(
             try:
                 await asyncio.to_thread(process.wait, PROGRESS_INTERVAL_S)
             except subprocess.TimeoutExpired:
-                report(f"Still installing after {time.monotonic() - started_at:.0f} s. Log: {log_path}")
+                if not has_progress_bar:
+                    report(f"Still installing after {time.monotonic() - started_at:.0f} s…")
     finally:
         if process.returncode is None:
             kill_group(process.pid)
             await asyncio.to_thread(process.wait)
     if process.returncode != 0:
         await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
-        raise StackError(f"{Path(installer).name} exited with code {process.returncode}. See {log_path}.")
+        reason = " ".join(log_path.read_text(errors="replace").split())[-500:].rstrip(".")
+        raise StackError(f"The installation failed: {reason or process.returncode}. {ALTERNATIVES}")
     (folder / _COMPLETE_MARKER).touch()

@@ -69,8 +69,7 @@ def predict_binary(folder: Path, server: str, env: Mapping[str, str]) -> Binary 
     distributor = (
         Distributor.PATH if _has_path(server, env) else _existing_distributor(folder, server) or default
     )
-    can_install = not conda.is_installed(conda.PACKAGES, env) and conda.find_installer(env)
-    if distributor is Distributor.CONDA_FORGE and can_install:
+    if distributor is Distributor.CONDA_FORGE and not conda.is_installed(conda.PACKAGES, env):
         return None
     return _locate(folder, server, distributor, env)
 
@@ -82,8 +81,7 @@ def uses_wheels(folder: Path) -> bool:
 
 def _choose_distributor(env: Mapping[str, str]) -> Distributor:
     """Return the distributor of new servers."""
-    has_conda = conda.is_installed(conda.PACKAGES, env) or conda.find_installer(env)
-    default = Distributor.CONDA_FORGE if has_conda and not binaries.has_wheels() else Distributor.WHEELS
+    default = Distributor.WHEELS if binaries.has_wheels() else Distributor.CONDA_FORGE
     return _requested_distributor(env) or default
 
 

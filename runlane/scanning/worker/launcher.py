@@ -28,7 +28,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NoReturn
 
-from runlane.core.processes import adopt_orphans, kill_group, kill_process
+from runlane.core.processes import adopt_orphans, kill_group, kill_process, prefer_own_packages
+
+if __name__ == "__main__":
+    prefer_own_packages()  # Before the probes import the SDK.
+
 from runlane.scanning.probes.programs import PROBES, serve, warm_up
 from runlane.scanning.tools.fingerprints import feeds
 from runlane.scanning.worker import confinement

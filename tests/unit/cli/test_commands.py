@@ -106,15 +106,6 @@ def test_help_imports_no_heavy_modules(tmp_path: Path) -> None:
     assert not set(HEAVY) & set(result.stdout.split())
 
 
-def test_missing_sdk_is_reported_with_a_remedy() -> None:
-    program = "import sys; sys.modules['runlane_sdk'] = None; import runlane.cli"
-
-    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
-
-    assert result.returncode == 1
-    assert result.stderr.startswith("error: The Runlane SDK is not installed.\n  try: pip install")
-
-
 def test_unknown_command_is_a_usage_error(tmp_path: Path) -> None:
     result = run_cli("rnu", "list", cwd=tmp_path)
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from runlane.cli.errors import ExitCode
 from runlane.core.errors import Invalid
 from runlane.core.processes import python_argv
 from runlane.work.kinds import ProcessLimits
@@ -98,16 +97,17 @@ async def test_handlers_import_the_applications_packages(project: Path) -> None:
     assert [kind.name for kind in program.kinds] == ["user.user.user"]
 
 
-def test_clashing_package_is_named_without_being_imported(tmp_path: Path) -> None:
-    (tmp_path / "runlane").symlink_to(ROOT / "runlane")  # As if pip had installed both in one folder.
-    foreign = tmp_path / "migrations/__init__.py"
-    foreign.parent.mkdir()
-    foreign.write_text("raise SystemExit('imported')")
-    env = {**os.environ, "PYTHONPATH": str(tmp_path)}
+@pytest.mark.parametrize("module", ["runlane.cli", "runlane.scanning.worker.launcher"])
+def test_process_prefers_its_own_sdk(project: Path, module: str) -> None:
+    (project / "vendor/runlane_sdk.py").write_text("raise SystemExit('imported')")
+    program = f"""
+import runpy, sys
+try:
+    runpy.run_module({module!r}, run_name="__main__")
+finally:
+    print(sys.modules["runlane_sdk"].__file__)
+"""
 
-    result = subprocess.run(
-        python_argv("runlane.cli", "admin", "migrate"), env=env, capture_output=True, text=True
-    )
+    result = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True)
 
-    assert result.returncode == ExitCode.USAGE
-    assert f"`migrations` clashes with {foreign}" in result.stderr
+    assert result.stdout.endswith(f"{ROOT}/sdk/runlane_sdk/__init__.py\n"), result.stderr

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from runlane.cli.packages import PACKAGES
 from runlane.core.processes import python_argv
+from tests.support.paths import PACKAGES
 
 
 @pytest.mark.parametrize("unbuffered", [False, True])

@@ -59,10 +59,16 @@ def configure(stack: Stack) -> Iterator[Configure]:
 
 
 async def test_servers_without_processes_fail_only_for_the_processes(configure: Configure) -> None:
-    checks = await run_checks(configure())
+    settings = configure()
+
+    checks = await run_checks(settings)
 
     assert list(list_failures(checks)) == ["api", "core worker", "results worker", "lanes"]
     assert [check.name for check in checks if check.level is CheckLevel.WARN] == []
+    (command,) = (check.detail for check in checks if check.name == "temporal cli")
+    assert command.endswith(
+        f"--address {settings.temporal_address} --namespace {settings.temporal_namespace}"
+    )
     assert {"postgres", "redis", "s3", "temporal fairness"} <= {check.name for check in checks}
 
 

@@ -1,13 +1,22 @@
 """Choice, installation and version checks of the server executables, and detection of external servers.
 
-Scripts stand in for the installer and the servers. They print what the real programs print as their version.
+Scripts stand in for the servers, and print what the real programs print as their version. They are packaged
+for a mirror of conda-forge on loopback.
 """
 
 import asyncio
+import hashlib
+import json
 import os
+import pty
 import shutil
-import time
-from dataclasses import dataclass, field
+import sys
+import tarfile
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import psutil
@@ -23,7 +32,8 @@ from runlane.local.embedded.selection import (
     uses_wheels,
 )
 from runlane.local.embedded.urls import is_external
-from tests.support.waiting import WAIT_S, is_process_alive, until
+from tests.support.servers.sources import WHEELS
+from tests.support.waiting import WAIT_S, until
 
 VERSIONS = {
     "postgres": "postgres (PostgreSQL) 18.6",
@@ -31,6 +41,8 @@ VERSIONS = {
     "garage": "garage git:23647ad-modified [features: sqlite]",
     "temporal": "temporal version 0.0.0-DEV (Server 1.31.0, UI 2.49.1)",
 }
+PACKAGE = "linux-64/garage-2.2.0-0.tar.bz2"
+CLOSED_PORT = "127.0.0.1:1"
 REDIS_7 = "Redis server v=7.0.15 sha=00000000:0"
 
 
@@ -47,28 +59,61 @@ def _programs(folder: Path, versions: dict[str, str]) -> Path:
     return folder
 
 
-@dataclass
-class Machine:
-    """An empty PATH, cache and state folder."""
+def _build_package(folder: Path, versions: dict[str, str]) -> bytes:
+    """Return a conda package with the programs of all servers."""
+    shutil.rmtree(folder, ignore_errors=True)
+    programs = [f"bin/{path.name}\n" for path in _programs(folder / "bin", versions).iterdir()]
+    index = {"name": "garage", "version": "2.2.0", "build": "0", "build_number": 0, "subdir": "linux-64"}
+    (folder / "info").mkdir()
+    (folder / "info/index.json").write_text(json.dumps(index))
+    (folder / "info/files").write_text("".join(programs))
+    with tarfile.open(folder / "archive", "w:bz2") as archive:
+        for name in ("bin", "info"):
+            archive.add(folder / name, name)
+    return (folder / "archive").read_bytes()
 
-    root: Path
-    messages: list[str] = field(default_factory=list)
 
-    @property
-    def env(self) -> dict[str, str]:
-        return {"PATH": str(self.root / "bin"), "XDG_CACHE_HOME": str(self.root / "cache")}
+class Mirror(BaseHTTPRequestHandler):
+    server: Machine
 
-    @property
-    def installations(self) -> list[str]:
-        calls = self.root / "calls"
-        return calls.read_text().splitlines() if calls.exists() else []
+    def do_GET(self) -> None:
+        self.server.installations.append(self.path)
+        package = self.server.package
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(package)))
+        self.end_headers()
+        self.wfile.write(package[:100])
+        if self.server.is_flowing.wait(WAIT_S):
+            with suppress(ConnectionError):
+                self.wfile.write(package[100:])
 
-    def add_installer(self, name: str = "micromamba", then: str = "") -> None:
-        packages = self.root / "packages"
-        _programs(packages / "bin", VERSIONS)
-        _script(packages / "conda-meta/garage-2.2.0-he16cf4b_0.json", "")
-        body = f'cp -r {packages} "$4" && echo "$$ $*" >> {self.root}/calls\n{then}'
-        _script(self.root / "bin" / name, body)
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+class Machine(ThreadingHTTPServer):
+    """An empty PATH, cache and state folder, and a mirror that ~/.condarc names."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(("127.0.0.1", 0), Mirror)
+        self.root = root
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.messages: list[str] = []
+        self.installations: list[str] = []
+        """The paths of the downloads."""
+        self.is_flowing = threading.Event()
+        self.is_flowing.set()
+        self.env = {"PATH": str(root / "bin"), "HOME": str(root), "XDG_CACHE_HOME": str(root / "cache")}
+        self.configure(f"channel_alias: {self.url}")
+        self.publish(VERSIONS)
+
+    def configure(self, text: str) -> None:
+        (self.root / ".condarc").write_text(text)
+
+    def publish(self, versions: dict[str, str]) -> None:
+        self.package = _build_package(self.root / "package", versions)
+        pin = f"{PACKAGE} {len(self.package)} {hashlib.sha256(self.package).hexdigest()}"
+        (self.root / "conda.lock").write_text(f"# Header\n{pin}\n")
 
     async def start(self, server: str, state: str = "state", **variables: str) -> Binary:
         """Select a server's executable and create its folder, as a start would."""
@@ -79,15 +124,21 @@ class Machine:
 
 
 @pytest.fixture
-def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
     """A machine that prefers conda-forge, as one without the `embedded` extra does."""
     monkeypatch.setattr(binaries, "has_wheels", lambda: False)
-    return Machine(tmp_path)
+    monkeypatch.setattr(conda, "PACKAGES", replace(conda.PACKAGES, lock=tmp_path / "conda.lock"))
+    with Machine(tmp_path) as machine:
+        threading.Thread(target=machine.serve_forever, args=(0.01,)).start()
+        yield machine
+        machine.is_flowing.set()
+        machine.shutdown()
 
 
-async def test_installed_wheels_are_used_unless_conda_forge_is_requested(tmp_path: Path) -> None:
-    machine = Machine(tmp_path)
-    machine.add_installer()
+async def test_installed_wheels_are_used_unless_conda_forge_is_requested(
+    machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(binaries, "has_wheels", lambda: binaries.has_wheel_of("s3"))
 
     predicted = predict_binary(tmp_path / "state", "s3", machine.env)
     assert await machine.start("s3") == predicted
@@ -109,7 +160,6 @@ async def test_upgraded_postgres_data_needs_the_new_major_version(machine: Machi
 
 @pytest.mark.parametrize("server", PATH_VARIABLES)
 async def test_explicit_path_takes_precedence(machine: Machine, server: str) -> None:
-    machine.add_installer()
     folder = _programs(machine.root / "own", VERSIONS)
 
     binary = await machine.start(server, **{PATH_VARIABLES[server]: str(folder)})
@@ -151,38 +201,67 @@ async def test_incomplete_postgres_folder_is_an_error(machine: Machine) -> None:
         await machine.start("postgres", RUNLANE_PG_BIN=str(folder))
 
 
-@pytest.mark.parametrize("installer", ["micromamba", "conda"])
-async def test_concurrent_starts_share_one_installation(machine: Machine, installer: str) -> None:
-    machine.add_installer(installer)
-
+async def test_concurrent_starts_share_one_installation(machine: Machine) -> None:
     chosen = await asyncio.gather(*(machine.start("valkey", state) for state in "abc"))
 
     assert {binary.path for binary in chosen} == {
         conda.prefix(conda.PACKAGES, machine.env) / "bin/valkey-server"
     }
-    (command,) = machine.installations
-    assert "--override-channels --channel conda-forge" in command
+    assert machine.installations == [f"/conda-forge/{PACKAGE}"]
 
 
 async def test_new_state_gets_garage(machine: Machine) -> None:
-    machine.add_installer()
-
     assert str(await machine.start("s3")) == "Garage 2.2.0"
 
 
-@pytest.mark.parametrize(
-    ("then", "problem"),
-    [("exit 3", "micromamba exited with code 3"), ('rm "$4/bin/garage"', "`garage` package is missing")],
-)
-async def test_failed_installation_is_an_error(machine: Machine, then: str, problem: str) -> None:
-    machine.add_installer(then=then)
+async def test_terminal_gets_a_progress_bar(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    screen, terminal = pty.openpty()
+    os.set_blocking(screen, False)
+    with open(screen, "rb", 0) as output, open(terminal, "w") as stderr:  # noqa: ASYNC230
+        monkeypatch.setattr(sys, "stderr", stderr)
 
-    with pytest.raises(StackError, match=problem):
+        await machine.start("s3", TERM="xterm")
+
+        assert b"installing packages" in output.read(65536)
+
+
+async def test_download_through_the_proxy_of_condas_configuration(machine: Machine) -> None:
+    machine.configure(f"channel_alias: http://{CLOSED_PORT}\nproxy_servers: {{http: '{machine.url}'}}")
+
+    await machine.start("s3")
+
+    assert machine.installations == [f"http://{CLOSED_PORT}/conda-forge/{PACKAGE}"]
+
+
+async def test_unreachable_channel_names_the_alternatives(machine: Machine) -> None:
+    machine.configure(f"channel_alias: http://ada:hunter2@{CLOSED_PORT}")
+
+    with pytest.raises(
+        StackError, match=f"(?s){CLOSED_PORT}.*HTTPS_PROXY.*channel_alias.*`embedded`"
+    ) as raised:
+        await machine.start("s3")
+
+    assert "hunter2" not in str(raised.value)
+    assert not conda.prefix(conda.PACKAGES, machine.env).exists()
+
+
+async def test_package_that_differs_from_its_pin_is_refused(machine: Machine) -> None:
+    machine.package = _build_package(machine.root / "forged", VERSIONS | {"garage": "forged"})
+
+    with pytest.raises(StackError, match="hash mismatch"):
+        await machine.start("s3")
+
+    assert not conda.prefix(conda.PACKAGES, machine.env).exists()
+
+
+async def test_incomplete_installation_is_an_error(machine: Machine) -> None:
+    machine.publish({})
+
+    with pytest.raises(StackError, match="`garage` package is missing"):
         await machine.start("s3")
 
 
 async def test_unwritable_cache_is_an_error(machine: Machine) -> None:
-    machine.add_installer()
     (machine.root / "cache").touch()
 
     with pytest.raises(StackError, match="XDG_CACHE_HOME"):
@@ -194,7 +273,6 @@ async def test_unwritable_cache_is_an_error(machine: Machine) -> None:
 async def test_cache_that_another_user_controls_is_never_run(
     machine: Machine, level: int, problem: str
 ) -> None:
-    machine.add_installer()
     binary = await machine.start("s3")
     _script(binary.path, f"touch {machine.root}/executed")
     folder = binary.path.parents[1 + level]
@@ -219,46 +297,46 @@ async def test_cache_of_an_ordinary_user_is_private(
 ) -> None:
     user = os.geteuid() or 12345
     monkeypatch.setattr(os, "geteuid", lambda: user)
-    machine.add_installer()
 
     await conda.install(conda.PACKAGES, machine.env, machine.messages.append)
 
     assert conda.prefix(conda.PACKAGES, machine.env).parent.stat().st_mode & 0o777 == 0o700
 
 
-async def test_interrupted_installation_is_stopped_and_repeated(machine: Machine) -> None:
-    machine.add_installer(then="sleep 600")
+def _find_installers() -> list[psutil.Process]:
+    return [each for each in psutil.Process().children() if "conda_installer" in " ".join(each.cmdline())]
+
+
+async def test_interrupted_download_is_stopped_and_repeated(machine: Machine) -> None:
+    machine.is_flowing.clear()
     start = asyncio.create_task(machine.start("s3"))
     await until(lambda: machine.installations)
+    (installer,) = _find_installers()
 
     start.cancel()
     await asyncio.wait([start])
 
-    assert not psutil.pid_exists(int(machine.installations[0].split()[0]))
-    machine.add_installer()
+    assert not installer.is_running()
+    machine.is_flowing.set()
     assert (await machine.start("s3")).distributor is Distributor.CONDA_FORGE
     assert len(machine.installations) == 2
 
 
-async def test_interruption_right_after_the_launch_stops_the_installers_children(machine: Machine) -> None:
-    child = machine.root / "child"
-    machine.add_installer(then=f"sleep 600 & echo $! > {child}.new; mv {child}.new {child}; wait")
+async def test_interruption_right_after_the_launch_stops_the_installer(machine: Machine) -> None:
+    machine.is_flowing.clear()
     start = asyncio.create_task(machine.start("s3"))
-    log_path = conda.prefix(conda.PACKAGES, machine.env).with_suffix(".log")
-    await until(log_path.exists, poll_s=0)
-    deadline = time.monotonic() + WAIT_S
-    while not child.exists() and time.monotonic() < deadline:
-        time.sleep(0.01)  # noqa: ASYNC251  # The installer advances while the event loop does not.
+    await until(conda.prefix(conda.PACKAGES, machine.env).with_suffix(".log").exists, poll_s=0)
+    await until(_find_installers, poll_s=0)
+    (installer,) = _find_installers()
 
     start.cancel()
     await asyncio.wait([start])
 
-    await until(lambda: not is_process_alive(int(child.read_text())))
+    assert not installer.is_running()
 
 
-async def test_state_from_wheels_keeps_them_when_an_installer_appears(machine: Machine) -> None:
-    await machine.start("s3")
-    machine.add_installer()
+async def test_state_from_wheels_keeps_them(machine: Machine) -> None:
+    await machine.start("s3", **WHEELS)
 
     assert (await machine.start("s3")).distributor is Distributor.WHEELS
     assert machine.installations == []
@@ -267,8 +345,7 @@ async def test_state_from_wheels_keeps_them_when_an_installer_appears(machine: M
 async def test_state_from_wheels_asks_for_them_instead_of_switching(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await machine.start("postgres")
-    machine.add_installer()
+    await machine.start("postgres", **WHEELS)
     _programs(machine.root / "bin", VERSIONS)
     monkeypatch.setattr(binaries, "_wheel_paths", lambda _: [])
 
@@ -288,14 +365,13 @@ async def test_data_of_an_unrecorded_server_is_refused(machine: Machine) -> None
 
 
 async def test_state_from_conda_forge_never_falls_back(machine: Machine) -> None:
-    machine.add_installer()
     first = await machine.start("s3")
     shutil.rmtree(machine.root / "cache")
 
     assert await machine.start("s3", **{DISTRIBUTOR_VARIABLE: "wheels"}) == first
     assert "keeps the servers that created it" in machine.messages[-1]
     shutil.rmtree(machine.root / "cache")
-    shutil.rmtree(machine.root / "bin")
+    machine.package = b""
     with pytest.raises(StackError, match="needs the servers from conda-forge"):
         await machine.start("s3")
 
@@ -331,6 +407,7 @@ async def test_system_executable_needs_a_supported_version(
     _programs(
         machine.root / "bin", {"valkey-server": "Valkey server v=7.2.5", "postgres": VERSIONS["postgres"]}
     )
+    machine.env |= WHEELS
 
     assert (await machine.start("postgres")).path == machine.root / "bin/postgres"
     with pytest.raises(ServerNotFound, match=r"Valkey 7\.2\.5, but 8 or later"):
@@ -340,7 +417,6 @@ async def test_system_executable_needs_a_supported_version(
 
 
 async def test_prediction_installs_nothing_and_follows_the_state(machine: Machine) -> None:
-    machine.add_installer()
 
     assert predict_binary(machine.root / "state", "s3", machine.env) is None
     chosen = await machine.start("s3", **{DISTRIBUTOR_VARIABLE: "wheels"})

@@ -16,12 +16,11 @@ from typer.main import get_command
 
 from runlane.cli import app
 from runlane.cli.commands import processes
-from runlane.cli.packages import PACKAGES
 from runlane.cli.platform import SERVER_ONLY_VARIABLES
 from runlane.local.embedded.temporal_settings import DYNAMIC_CONFIG, SEARCH_ATTRIBUTES
 from runlane.scanning.catalog import PROGRAMS
 from runlane.settings import Settings, variable
-from tests.support.paths import ROOT
+from tests.support.paths import PACKAGES, ROOT
 
 OUR_IMAGE = ("runlane:", "runlane-scanner:", "runlane-tasks:")
 UNTRUSTED_ENV_FILES = {"worker-scan": [], "worker-tasks": ["deploy/secrets/tasks.env"]}
