@@ -136,8 +136,8 @@ class ApiClient(RestClient):
         return match_id(path, text, self.search_ids(path, text))
 
     def find_run_by_key(self, key: str) -> str | None:
-        """Return the ID of the newest run with this key."""
-        rows = self.items("/v1/runs", {"key": key}, limit=1) if key else ()
+        """Return the ID of the newest run with this key, except those that wait for it."""
+        rows = self.items("/v1/runs", {"key": key, "without_waiting": True}, limit=1) if key else ()
         return next((str(row["id"]) for row in rows), None)
 
     def search_ids(self, path: str, text: str) -> Iterator[object]:

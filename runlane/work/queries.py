@@ -314,7 +314,7 @@ ITEM_WARNING: Final = case(
     ),
     (
         ~_HAS_WORKER.where(_HAS_NOT_REFUSED),
-        "No running worker can parse this payload, or has the version that its run needs; see the last "
+        "No running worker can read its arguments, or has the version that its run needs; see the last "
         "error. Deploy code that can, or cancel it.",
     ),
     (

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
 from typing import Any, Generic, Protocol, Self, cast
@@ -572,7 +573,7 @@ class _ValueReader:
         snapshot = expand_snapshot(stored["snapshot"], self._load)
         restore = partial(self._declared.input.restore_current, is_validated=stored["is_validated"])
         try:
-            return self._restore(INPUT, values, lambda: restore(values, snapshot))
+            return self._restore(INPUT, None, values, lambda: restore(values, snapshot))
         except ValueError as error:
             detail = f"The input of run {self._run.id} does not match its class. {error}"
             raise InvalidInput(f"{detail} Add a conversion, or read `Run.input`.", code="run.input") from None
@@ -594,12 +595,25 @@ class _ValueReader:
         if isinstance(step, str):
             return as_plain_json(stored)
         snapshot = expand_snapshot(job.get("snapshot"), self._load)
-        return self._restore(step.step_id, stored, lambda: step.job_type.restore_result(stored, snapshot))
+        restore = partial(step.job_type.restore_result, stored, snapshot)
+        return self._restore(step.step_id, job.get("subject_id"), stored, restore)
 
-    def _restore(self, source: str, stored: object, restore: Callable[[], object]) -> object:
-        try:
+    @cached_property
+    def _converted(self) -> dict[tuple[str, str | None], Any]:
+        found: Any = self._client.get(f"/v1/runs/{self._run.id}/conversions")
+        return {(each["source"], each["subject_id"]): each for each in found["values"]}
+
+    def _restore(
+        self, source: str, subject_id: str | None, stored: object, restore: Callable[[], object]
+    ) -> object:
+        """Return what a step has got for a stored value, or would get now."""
+        if not (self._declared and (converter := self._declared.find_converter(source))):
             return restore()
-        except ValueError:
-            if not (self._declared and (converter := self._declared.find_converter(source))):
-                raise
-            return converter.restore(as_plain_json(stored))
+        found = self._converted.get((source, subject_id))
+        with suppress(ValueError):
+            if not found:
+                return restore()
+            if found["is_converted"]:
+                snapshot = expand_snapshot(found["snapshot"], self._load)
+                return converter.type.restore_result(found["value"], snapshot)
+        return converter.restore(as_plain_json(found["value"] if found else stored))

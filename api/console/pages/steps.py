@@ -47,6 +47,7 @@ from runlane.registry.inspection.timeline import load_timeline
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
 from runlane.workspaces.api_keys import Permission
+from runlane_sdk._engine.child_signals import get_own_step
 from runlane_sdk._engine.step_graph import TASK_PREFIX, WORKFLOW_TOOLS, Condition, WorkflowTool
 from runlane_sdk._values.large_values import describe_references
 
@@ -185,11 +186,11 @@ def _list_step_actions(context: Context, run: RunDetail, step: Step) -> list[str
 
 
 def list_unread_actions(run: RunDetail, step: Step) -> list[str]:
-    """Return the action by which a step can deal with the unread signals of an ended loop, if any."""
+    """Return the action by which a step can deal with the unread signals of an ended run, if any."""
     if not run.closed_at or run.next_id or run.successor_id:
         return []
     path = link_step(run.id, step.step_id).path
-    if step.step_id in run.unread_values:
+    if step.step_id in map(get_own_step, run.unread_values):
         return [f"{path}/discard"]
     is_value_undo = step.condition is Condition.UNDO and step.needs[0] in run.unread_values
     return [f"{path}/undo"] if is_value_undo and not (run.owed_undos or step.settlement) else []

@@ -704,7 +704,10 @@ def send_value(
             run = found
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/send", body, idempotent=True)
     outcome = "has received the value" if result["changed"] else "already had this value"
-    print_result(result, f"Step {step} of run {result['run_id']} {outcome}.", as_json=as_json)
+    text = f"Step {step} of run {result['run_id']} {outcome}."
+    if child:
+        text = f"Run {result['run_id']} {outcome} for step {step} of its child {child}."
+    print_result(result, text, as_json=as_json)
 
 
 def _parse_json(text: str) -> object:

@@ -290,10 +290,10 @@ class RunFit:
         own = {RESULT: undone, ELEMENT: self._steps[undone].get("for_each", "")}
         sources = {own.get(origin, origin) for origin in adaptation.arguments.values()}
         for source in (INPUT, *(sources & self._steps.keys())):
-            adaptation.convertible.update(self._list_convertible(source))
+            adaptation.convertible.update(self.list_convertible(source))
         return adaptation
 
-    def _list_convertible(self, source: str) -> dict[str, Convertible]:
+    def list_convertible(self, source: str) -> dict[str, Convertible]:
         """Return the values of `$input` or a step that the code can convert, or read in a converted form."""
         if source not in self._convertible:
             found = self._convertible[source] = {}
@@ -332,7 +332,7 @@ class RunFit:
 
     def _needs_conversion(self, source: str, key: str) -> bool:
         """Return whether a worker gets a value only in a converted form, which has the code's own type."""
-        stored = self._list_convertible(source).get(key)
+        stored = self.list_convertible(source).get(key)
         return stored is not None and stored.original is None
 
     @cached_property

@@ -299,6 +299,7 @@ class RunFilter:
     has_unread: bool = False
     """Matches the last runs of the chains that have ended without reading all their values."""
     key: str | None = None
+    without_waiting: bool = False
     search: str | None = None
     """See `search.find_matches`."""
     matches: Sequence[UUID] | None = None
@@ -363,7 +364,7 @@ class Run:
     project_id: UUID | None = described("The project that the run belongs to.")
     schedule_id: UUID | None = described("The schedule that has started it.")
     created_by: str | None = described("On whose behalf it runs, such as the creator of its schedule.")
-    key: str | None = described("No two open runs have the same key.")
+    key: str | None = described("No two runs with the same key are in progress at once.")
     timeout_s: int | None
     scheduled_at: datetime | None = described("When its schedule was due, without jitter.")
     failed_step: str | None = described("The step that failed first. If a child failed it, the child's step.")
@@ -527,12 +528,24 @@ def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
     return _RUNS.where(job_histories.c.workspace_id == workspace_id, *conditions)
 
 
+# A replacing run stands for its key as soon as the cancellation has taken effect. See `runs.key_waits`.
+_IS_NOT_IN_LINE: Final = """(
+job_histories.key_wait IS NULL OR job_histories.closed_at IS NULL AND NOT EXISTS (
+  SELECT FROM job_histories ahead
+  WHERE (ahead.workspace_id, ahead.key) = (job_histories.workspace_id, job_histories.key)
+    AND ahead.closed_at IS NULL AND (ahead.key_wait IS NULL OR ahead.id < job_histories.id)
+    AND NOT (job_histories.key_wait = 'replace' AND EXISTS (
+      SELECT FROM run_steps WHERE run_id = ahead.id AND (status = 'cancelled' OR is_cancelling)))))"""
+
+
 def _match_identity(workspace_id: UUID, filters: RunFilter) -> Iterator[query.Condition]:
     runs = job_histories.c
     if filters.ids:
         yield query.any_of(runs.id, filters.ids)
     if filters.key is not None:
         yield runs.key == filters.key
+    if filters.without_waiting:
+        yield text(_IS_NOT_IN_LINE)
     if filters.parent_id:
         yield runs.parent_id == filters.parent_id
     if filters.chain_id:
@@ -756,6 +769,7 @@ class StepResult:
     value: object = described("The task's return value, the received value or the decision.")
     snapshot: str | None = described("For the Python SDK: what the value's JSON lacks, such as its classes.")
     child_id: UUID | None = described("For a child step, the run that the job has started.")
+    subject_id: UUID = described("Identifies the job's element within its step.")
 
 
 _RESULT_ORDERS: Final[Orders] = {"position": (jobs.c.subject_id, jobs.c.id)}
@@ -779,7 +793,12 @@ async def list_step_results(
     if await lacks_jobs(conn, source_id, step_id):
         raise pruned
     statement = select(
-        jobs.c.id, jobs.c.status, jobs.c.result.label("value"), jobs.c.snapshot, jobs.c.child_id
+        jobs.c.id,
+        jobs.c.status,
+        jobs.c.result.label("value"),
+        jobs.c.snapshot,
+        jobs.c.child_id,
+        jobs.c.subject_id,
     )
     statement = statement.where(*in_step, jobs.c.toolset == WORKFLOW_TOOLSET, text(f"NOT {is_rerun('jobs')}"))
     return await fetch_page(conn, statement, _RESULT_ORDERS, page, StepResult)

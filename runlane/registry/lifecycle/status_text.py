@@ -268,6 +268,9 @@ def describe_step(step: StepState, run: RunState) -> StatusLine:
     if step.status is StepStatus.WAITING:
         return StatusLine(DisplayStatus.NOT_STARTED, _describe_start(step, run))
     if step.status is StepStatus.RUNNING:
+        if step.job and step.job.is_snoozed and (approval := _find_open_approval(step, run)):
+            text = f"Waiting for {approval} to be approved again, because a conversion has changed a value."
+            return StatusLine(DisplayStatus.WAITING, text)
         return _describe_open_step(step)
     line = _describe_ended_step(step, run)
     if step.is_copied:
@@ -298,6 +301,14 @@ def describe_step(step: StepState, run: RunState) -> StatusLine:
     if undo is None or not (step.has_started or undo.has_started or undo.step_id in run.owed_undos):
         return line
     return _add_undo(line, step, undo, run)
+
+
+def _find_open_approval(step: StepState, run: RunState) -> str | None:
+    above = find_upstream({each.step_id: each.needs for each in run.steps}, step.step_id)
+    approvals = (
+        each for each in run.steps if each.tool_id == WorkflowTool.APPROVAL and each.step_id in above
+    )
+    return next((each.step_id for each in approvals if each.status is StepStatus.RUNNING), None)
 
 
 def _describe_premature_undo(undo: StepState, run: RunState) -> StatusLine:
@@ -545,7 +556,7 @@ def _describe_open_job(job: JobState) -> StatusLine:
         line = StatusLine(DisplayStatus.WAITING, f"Postponed until {format_time(job.due_at)}.", job.due_at)
     else:
         attempt = job.attempt if job.is_snoozed else job.attempt + 1
-        text = f"Attempt {attempt} is queued" if attempt > 1 else "Queued"
+        text = f"Attempt {attempt} is queued" if attempt > 1 and job.failures else "Queued"
         is_explained = job.warning or job.wait_reason
         if job.limits and not is_explained:
             text += f" until a worker is free and the step's limits allow it: {'; '.join(job.limits)}"

@@ -93,7 +93,7 @@ class Pause:
         if self.level is PauseLevel.RESTORE:
             return "Scans that are not intrusive continue, and so does Runlane's own background work."
         if self.level is PauseLevel.RUN:
-            return f"{_CLAIMED_JOBS} Work items that its tasks have enqueued continue, and so do timeouts."
+            return "Running attempts finish. Tasks that its steps have enqueued continue, and so do timeouts."
         if self.toolset == WORKFLOW_TOOLSET:
             return f"{_CLAIMED_JOBS} Scans, timeouts and work items that are not steps continue."
         parts = [_CLAIMED_JOBS]

@@ -214,7 +214,10 @@ _INPUT: Final = "The run's input"
 _KEEP_STEPS: Final = (
     "The current release can execute its own steps. If it has failed, rerun it with `--failed`."
 )
-_REMEDY: Final = "Deploy code that can read or convert it, or go on with a worker of the run's own release."
+_REMEDY: Final = (
+    "Deploy code that can read or convert it, repeat the step that has written it with `--from`, or go on "
+    "with a worker of the run's own release."
+)
 
 
 def _fit_input(

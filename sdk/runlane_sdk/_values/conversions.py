@@ -38,7 +38,7 @@ class Converter:
             # A job finds its element by its position, and a set has no order of its own.
             is_set = isinstance(restored if key is None else getattr(restored, key, None), set | frozenset)
             is_aligned = isinstance(after, list) and len(after) == len(before or ()) and not is_set
-            if not (is_aligned or is_same_json(before, after)):
+            if not (is_aligned or has_same_text(before, after)):
                 raise self._build_error(
                     f"A fan-out goes through {key or 'it'}, so return a list with one entry for each element."
                 )
@@ -54,5 +54,5 @@ class Converter:
         return InvalidInput(f"The conversion {name} has failed. {problem:.500}", code="step.conversion")
 
 
-def is_same_json(first: object, second: object) -> bool:
+def has_same_text(first: object, second: object) -> bool:
     return json.dumps(first, sort_keys=True) == json.dumps(second, sort_keys=True)

@@ -11,7 +11,7 @@ from typing import Any
 
 from runlane_sdk._engine.arguments import INPUT, get_input_key
 from runlane_sdk._transport.protocol import UNREADABLE
-from runlane_sdk._values.conversions import is_same_json
+from runlane_sdk._values.conversions import has_same_text
 from runlane_sdk._values.untyped import as_plain_json
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.steps import Convertible, ValueVersion
@@ -49,7 +49,7 @@ def select_version(
     except InvalidInput as error:
         detail = f"Cannot convert {describe_source(stored.source)}. {error.detail}"
         raise InvalidInput(detail, code=UNREADABLE) from None
-    is_changed = not is_same_json(stored.latest, as_plain_json(value))
+    is_changed = not has_same_text(stored.latest, as_plain_json(value))
     return ValueVersion(value=value, snapshot=snapshot, is_changed=is_changed)
 
 

@@ -205,9 +205,11 @@ class InlineApi:
 
     def read(self, path: str, query: Mapping[str, Any]) -> dict[str, Any] | None:
         match path.split("/")[2:]:
-            case ["runs"] if query.keys() <= {"key", "limit"}:
+            case ["runs"] if query.keys() <= {"key", "limit", "without_waiting"}:
                 runs = reversed(self._runs.runs.values())
                 found = [run for run in runs if query.get("key") in (None, run.key) and run is run.latest]
+                if query.get("without_waiting"):
+                    found = [run for run in found if not self._runs.is_in_line(run)]
                 return {"items": list(map(self._describe_run, found[: query.get("limit")])), "next": None}
             case ["schedules"]:
                 names = [name for name, each in DECLARED.items() if each.spec.cron]
@@ -216,6 +218,8 @@ class InlineApi:
                 return self._describe_run(self._runs.get_run(run_id))
             case "runs", run_id, "latest":
                 return self._describe_run(self._runs.get_run(run_id).latest)
+            case "runs", _, "conversions":  # A test has only one release.
+                return {"values": []}
             case "runs", run_id, "input":
                 run = self._runs.get_run(run_id)
                 validation = run.validation

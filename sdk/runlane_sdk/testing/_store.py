@@ -63,9 +63,7 @@ class RunStore:
         if name in self.definitions:
             return self.definitions[name]
         if name not in DECLARED:
-            detail = (
-                f"Unknown definition {name!r}. Import its workflow, or use runlane_queue.save_definition()."
-            )
+            detail = f"Unknown workflow {name!r}. Import it, or use runlane_queue.save_definition()."
             raise ApiError(detail, status=422, code="definition.unknown")
         return DECLARED[name].parse()
 
@@ -76,6 +74,18 @@ class RunStore:
     def list_claims(self, key: str) -> list[InlineRun]:
         """Return the open run that has a key, and then those that wait for it."""
         return sorted((run for run in self.open_runs if run.key == key), key=lambda run: bool(run.key_wait))
+
+    def is_in_line(self, run: InlineRun) -> bool:
+        """Return whether a run waits for its key behind one that goes on, or has ended without the key."""
+
+        def makes_way(ahead: InlineRun) -> bool:
+            steps = ahead.steps.values()
+            return run.key_wait == "replace" and any(
+                s.status == "cancelled" or s.is_cancelling for s in steps
+            )
+
+        claims = (each for each in self.list_claims(run.key or "") if each is run or not makes_way(each))
+        return bool(run.key_wait) and next(claims, None) is not run
 
     def take_key(self, run: InlineRun) -> None:
         """Give a waiting run its key, if that is free."""

@@ -59,6 +59,7 @@ ADMIN_PERMISSIONS = {
 }
 PATH_PERMISSIONS = {
     "POST /v1/releases/check": "runs:read",
+    "POST /v1/releases/check/values": "runs:read",
     "POST /v1/releases/hand-over": "workspace:admin",
     "POST /v1/releases/rollback": "workspace:admin",
     "POST /v1/runs/{run_id}/steps/{step_id}/approve": "runs:approve",

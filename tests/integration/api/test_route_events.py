@@ -28,6 +28,7 @@ SILENT: Mapping[str, str] = {
     },
     "DELETE /v1/platform/workers/{worker_id}": "a shared worker belongs to no workspace",
     "POST /v1/releases/check": "it only reads, but its request is too large for a URL",
+    "POST /v1/releases/check/values": "it only reads, but its request is too large for a URL",
     "POST /v1/notifications/read": "read marks are private to the recipient",
     "POST /v1/notifications/unread": "read marks are private to the recipient",
     "POST /v1/integrations/{integration_id}/test": "the test is recorded as a delivery",

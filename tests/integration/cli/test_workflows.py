@@ -28,7 +28,7 @@ async def test_each_pause_says_what_continues(terminal: Terminal, caller: Caller
     await terminal.run("run", "start", "-d", "release")
     await terminal.run("schedule", "create", "daily", "-d", "release", "--cron", "0 6 * * *")
     answers = {
-        "run pause @last": "Work items that its tasks have enqueued continue",
+        "run pause @last": "Tasks that its steps have enqueued continue",
         "policy pause create": "Tasks, waits and approvals continue",
         "policy pause create --toolset probe": "Scans with other toolsets continue",
         "policy pause create --toolset workflow": "work items that are not steps continue",

@@ -62,6 +62,8 @@ ALLOWED: Final = {
     # A step reads its run. The first one stores the validated input, and a newer release its defaults.
     "job_histories": "SELECT UPDATE",
     **dict.fromkeys(("jobs", "job_error_logs", "run_steps", "run_needs", "sent_values"), "SELECT"),
+    # It stores a conversion's output, and replaces one that no attempt has used.
+    "conversions": "SELECT INSERT UPDATE DELETE",
     # It reads the large values that it takes, and stores a large result.
     **dict.fromkeys(("large_values", "large_value_holders"), "SELECT INSERT"),
     # A task lists hosts, services and findings, with the names of the findings' assignees.

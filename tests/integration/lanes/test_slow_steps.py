@@ -173,7 +173,7 @@ async def test_waiting_step_is_warned_when_its_worker_refuses_the_item(site: Sit
         await release_leases(conn, [ref], has_started=False)
         await record_refusal(conn, ref, "unknown field")
 
-    assert "can parse this payload" in str(await site.read("warning FROM run_steps"))
+    assert "can read its arguments" in str(await site.read("warning FROM run_steps"))
 
 
 async def test_paused_step_waits_unwatched_and_gets_its_item_afterwards(site: Site) -> None:

@@ -14,7 +14,7 @@ from runlane.maintenance.retention import build_prune_rules
 PRUNED_BY = {
     "maintenance/retention.py": "jobs job_results audit_events outbox_batches",
     "maintenance/compaction.py": "run_outcomes http_responses run_observations url_observations screenshots "
-    "sent_values",
+    "sent_values conversions",
     "maintenance/thin_runs.py": "run_targets run_hosts run_triggers run_steps",
     "work/large_values.py": "large_values large_value_holders",
     "bridge/bus/checkpoints.py": "lane_inbox",

@@ -206,7 +206,7 @@ class Definition:
         """
         values = self.check_input(values)
         if key is not None and self.key is not None:
-            detail = f"The definition '{self.name}' has its own key. Leave out {key!r}."
+            detail = f"The workflow '{self.name}' has its own key. Leave out {key!r}."
             raise InvalidInput(detail, code="run.key", fields={"key": detail})
         return values, key or self.build_key(values)
 

@@ -119,7 +119,7 @@ async def test_step_shows_failures_first_and_logs_only_with_permission(
     error, log = "LookupError: No owner for <b>bad.lab.test</b>.", "Checking bad.lab.test for version 1.4"
     path = f"/runs/{run_id}"
     history = str(list((await runs.harness.handle(UUID(run_id)).fetch_history()).events))
-    assert "1 failed (the task raised LookupError)" in history
+    assert "1 failed (its function raised LookupError)" in history
     assert "No owner" not in history
 
     run, step = await console.open(path), await console.open(f"{path}/steps/check")

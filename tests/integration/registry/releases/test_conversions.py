@@ -1,10 +1,14 @@
 """An application's conversion lets runs go on after a type has changed."""
 
+import runpy
+from decimal import Decimal
 from uuid import UUID
 
 import pytest
 
 from lanes.tasks.triggers import start_triggered
+from runlane_sdk import Client, RunHandle
+from tests.support.api_harness import served
 from tests.support.registry.deployments import Shop, change
 from tests.support.waiting import until
 
@@ -66,6 +70,7 @@ async def test_changed_value_is_approved_again_and_a_corrected_function_replaces
         await open_gate(shop, run_id)
         seen = await until_asked(shop, run_id, 2)
         assert (seen["quote"], seen["quote (as converted by shop@2)"]) == ({"cents": 1250}, {"total": "125"})
+    assert "snoozed" not in str([step["status_text"] for step in (await shop.runs.get(refused))["steps"]])
     await shop.runs.post(f"runs/{refused}/steps/review/refuse")
     assert await shop.finish(refused) == "failed"
     await shop.stop()
@@ -79,6 +84,30 @@ async def test_changed_value_is_approved_again_and_a_corrected_function_replaces
     assert [each[:3] for each in shop.effects] == [["3", "charge", {"total": "12.5"}]]
     results = (await shop.runs.caller.http.get(f"/v1/runs/{approved}/steps/quote/results")).json()
     assert results["items"][0]["value"] == {"cents": 1250}
+
+
+@pytest.mark.ci
+async def test_reader_gets_the_value_that_the_steps_get(shop: Shop) -> None:
+    first = change(ORDER, (", needs=[quote])", ")"), ("needs=[review], ", ""))
+    first = change(first, ('review = order.approval("review")', ""))
+    second = change(first, ("cents: int", "cents: Decimal\n    token: UUID"), ("1250", "1, token=uuid4()"))
+    second += (
+        'order.convert(quote)(lambda stored: Quote(cents=Decimal(stored["cents"]) / 100, token=uuid4()))'
+    )
+    await shop.serve("1", first)
+    run_id = await shop.start()
+    await until(lambda: shop.pool.fetchval("SELECT count(*) FROM jobs WHERE result IS NOT NULL"))
+    await shop.replace("2", second)
+    code = runpy.run_path(str(shop.write("reader", second) / "shop.py"))
+
+    async with served(shop.runs.api.app) as url:
+        with Client(url, shop.runs.caller.key) as client:
+            run = RunHandle(UUID(run_id), client, "order")
+            before = await (await run.aread()).aresult(code["quote"])
+            await open_gate(shop, run_id)
+            after = await run.aresult(code["quote"], timeout=30)
+
+    assert (before.cents, after.model_dump(mode="json")) == (Decimal("12.5"), shop.effects[0][2])
 
 
 async def test_conversion_that_changes_no_json_asks_nobody(shop: Shop) -> None:

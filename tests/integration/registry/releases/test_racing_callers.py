@@ -59,11 +59,12 @@ async def _triggers(shop):
     await running
 
 
-async def test_fifty_pushes_end_with_one_build_of_the_newest_commit(shop):
+@pytest.mark.parametrize("gap_s", [0, 1.5], ids=["at once", "in bursts"])
+async def test_fifty_pushes_end_with_one_build_of_the_newest_commit(shop, gap_s):
     await shop.serve("1", BUILD)
 
     async def push(commit):
-        await asyncio.sleep(commit // 10 * 1.5)  # Some builds get to begin.
+        await asyncio.sleep(commit // 10 * gap_s)
         values = {"branch": "main", "commit": commit}
         return (await shop.runs.post("runs?if_running=replace", definition="build", input=values))["run_id"]
 

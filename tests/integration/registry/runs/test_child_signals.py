@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from tests.support.api_harness import assert_problem
 from tests.support.registry.shops import CART, call
 from tests.support.registry.task_steps import echo
 
@@ -113,6 +114,18 @@ async def test_parent_refuses_what_its_child_would(shop):
     assert [await send(shop, parent, value) for value in "ab"] == [None, "step.received"]
     await shop.do("open")
     assert await shop.read_statuses(parent) == ["completed"]
+
+
+async def test_sender_of_a_kept_signal_cannot_approve_the_parent(server):
+    gate = {"run": "approval", "config": {"prevent_self_approval": True}}
+    parent = await begin(server, jobs={"open": gate, "paid": call("cart", "open")})
+    runs, path = server.flow.runs, f"/v1/runs/{parent}/steps"
+
+    async with runs.api.caller_in(runs.caller.workspace_id, name="sender") as sender:
+        await sender.http.post(f"{path}/click/send", json={"value": "a", "key": "a", "child": "paid"})
+        assert_problem(await sender.http.post(f"{path}/open/approve", json={}), 403, "step.own_run")
+    async with runs.api.caller_in(runs.caller.workspace_id, name="other") as other:
+        assert (await other.http.post(f"{path}/open/approve", json={})).is_success
 
 
 async def test_fan_out_of_children_is_refused(shop):

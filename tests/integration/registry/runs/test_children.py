@@ -455,7 +455,7 @@ async def test_children_expire_only_after_their_parent(flow: Flow) -> None:
 @pytest.mark.parametrize(
     ("child", "parent", "problem"),
     [
-        (None, {"kid": call()}, "Unknown definition 'kid'"),
+        (None, {"kid": call()}, "Unknown workflow 'kid'"),
         ({"again": call()}, {"kid": call()}, "kid → kid"),
         ({"work": echo()}, {"kid": call(result="other")}, "Use one of: work"),
         (SAGA, {"charge": CHARGE, "refund": REFUND, "kid": call()}, "Give the step an undo"),

@@ -123,6 +123,37 @@ async def test_replacing_start_waits_for_a_pending_compensation(shop, remedy):
     assert [task.run_id for task in await shop.claim()] == [second]
 
 
+async def test_pending_compensation_does_not_hold_up_a_start_that_only_waits(shop):
+    first = await push(shop, "a")
+    await shop.do("reserve")
+    second = await push(shop, "b", "wait")
+    await shop.post(first, "cancel")
+    await shop.do("release", "fail")
+
+    assert [task.run_id for task in await shop.claim()] == [second]
+
+
+async def test_key_stands_for_its_holder_until_that_is_cancelled(shop):
+    async def find():
+        query = {"key": "build/main", "without_waiting": True, "limit": 1}
+        if hasattr(shop, "pool"):
+            page = (await shop.flow.runs.caller.http.get("/v1/runs", params=query)).json()
+        else:
+            page = shop.engine.held.api.read("/v1/runs", query)
+        return UUID(str(page["items"][0]["id"]))
+
+    first = await push(shop, "a")
+    await shop.do("reserve")
+    waiter = await push(shop, "b", "wait")
+    assert await find() == first
+    await shop.post(waiter, "cancel")
+    assert await find() == first
+
+    newest = await push(shop, "c")
+
+    assert await find() == newest
+
+
 async def test_child_another_workflow_and_a_reused_run_are_never_replaced(shop):
     await shop.save("deploy", {"key": "lock", "jobs": {"apply": echo()}})
     await shop.save("migrate", {"key": "lock", "jobs": {"apply": echo()}})
@@ -178,6 +209,7 @@ async def test_retried_request_and_another_workspace_replace_nothing(shop):
     first, second = await post(runs.caller, "a"), await post(runs.caller, "b")
 
     assert await post(runs.caller, "a") == first
+    assert await shop.read_statuses(first, second) == ["cancelled", "running"]
     async with runs.api.caller("other") as stranger:
         await post(stranger, "c", BUILD | {"name": "build"})
-    assert await shop.read_statuses(first, second) == ["cancelled", "running"]
+    assert (await runs.get(str(second)))["status"] == "running"

@@ -111,7 +111,7 @@ async def test_quick_steps_are_named_local_activities_and_need_no_signal(run_har
     kinds = Counter(map(get_kind, events))
     assert (kinds["workflow_execution_signaled"], kinds["activity_task_scheduled"]) == (0, 0)
     assert len(events) <= MAX_EVENTS_PER_QUICK_RUN
-    assert drop_duration(outcome.steps[0]) == "Step s0 (task:steps.echo) completed. Jobs: 1 completed."
+    assert drop_duration(outcome.steps[0]) == "Step s0 completed."
     assert "customer" not in str(events)
 
 
@@ -122,7 +122,7 @@ async def test_quick_step_that_fails_gets_a_failed_row(run_harness: RunHarness) 
         assert await run_harness.wait_for_result(run_id) == "failed"
 
     ((label, ending, _),) = read_rows(await read_events(run_harness, run_id))
-    assert (drop_duration(label).startswith("Step b (task:steps.echo) failed."), ending) == (True, "failed")
+    assert (drop_duration(label).startswith("Step b failed"), ending) == (True, "failed")
 
 
 @pytest.mark.slow
@@ -165,7 +165,7 @@ async def test_slow_step_of_a_chain_is_one_row_and_few_events(run_harness: RunHa
         (
             f"{step}: task:steps.echo",
             "completed",
-            f"Step {step} (task:steps.echo) completed. Jobs: 1 completed.",
+            f"Step {step} completed.",
         )
         for step in chain
     ]
@@ -189,7 +189,7 @@ async def test_approval_keeps_one_row_and_one_timer_while_other_steps_pass(run_h
     assert [label for label in timers if "rows" not in label] == ["Timeout of step gate"]
     ((label, ending, text),) = (row for row in read_rows(events) if "gate" in row[0])
     assert (label, ending) == ("gate: approval", "failed")
-    assert drop_duration(text) == "Step gate (approval) cancelled. Jobs: 1 cancelled."
+    assert drop_duration(text) == "Step gate cancelled."
 
 
 @pytest.mark.slow
@@ -230,7 +230,7 @@ async def test_outcome_gets_its_own_row_if_the_open_one_cannot_be_ended(
         assert await run_harness.wait_for_result(run_id) == "failed"
 
     label, ending, _ = read_rows(await read_events(run_harness, run_id))[-1]
-    assert (label.startswith("Step b (task:steps.echo) failed."), ending) == (True, "failed")
+    assert (label.startswith("Step b failed"), ending) == (True, "failed")
 
 
 @pytest.mark.slow

@@ -2,16 +2,18 @@
 
 import json
 from dataclasses import replace
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import pytest
 from temporalio.api.sdk.v1 import WorkflowMetadata
 from temporalio.client import WorkflowExecutionStatus, WorkflowFailureError
+from temporalio.common import SearchAttributeKey
 from temporalio.exceptions import ApplicationError
 
 from runlane.bridge.bus.audit import AuditContext, StepIdentity
 from runlane.core.config import DispatchLimits
 from runlane.core.outcomes import Outcome
+from runlane.db.commands import RunLabel
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.inspection.job_counts import JobCount, sum_counts
 from runlane.registry.runs.cancel import cancel_run, cancel_step
@@ -21,11 +23,13 @@ from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.registry.sweep_jobs import completed
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until
+from workflows import starters
 from workflows.starters import DEFINITION, TARGETS
 from workflows.timeline import JOB_RETRIES, RUN_STATUS
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
+KEY = "order/7"
 HOST_TEXT = "words of a scanned host"
 
 
@@ -187,3 +191,18 @@ async def test_details_show_the_blocked_reason(run_harness: RunHarness) -> None:
 
 def test_counts_keep_only_known_reason_codes() -> None:
     assert sum_counts([JobCount("a", "failed", HOST_TEXT, 1)]) == [JobCount("a", "failed", "", 1)]
+
+
+@pytest.mark.parametrize("mode", ["off", "on", "unregistered"])
+async def test_key_reaches_temporal_only_on_request_and_never_fails_a_start(idle_harness, monkeypatch, mode):
+    if mode == "unregistered":
+        monkeypatch.setattr(starters, "RUN_KEY", SearchAttributeKey.for_keyword("Unregistered"))
+    run = starters.RunToStart(uuid4(), idle_harness.workspace_id, "manual", RunLabel("order", key=KEY))
+
+    await starters.start_run_workflow(idle_harness.temporal, run, DispatchLimits(), with_key=mode != "off")
+
+    handle = idle_harness.handle(run.run_id)
+    attributes = (await handle.describe()).typed_search_attributes
+    await handle.terminate()
+    assert attributes.get(starters.RUN_KEY) == (KEY if mode == "on" else None)
+    assert (KEY in str(list((await handle.fetch_history()).events))) == (mode == "on")
