@@ -545,7 +545,7 @@ def _match_identity(workspace_id: UUID, filters: RunFilter) -> Iterator[query.Co
     if filters.key is not None:
         yield runs.key == filters.key
     if filters.without_waiting:
-        yield text(_IS_NOT_IN_LINE)
+        yield literal_column(_IS_NOT_IN_LINE)
     if filters.parent_id:
         yield runs.parent_id == filters.parent_id
     if filters.chain_id:

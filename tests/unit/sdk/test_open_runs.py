@@ -1,7 +1,7 @@
 """Reading an open run, and what the fixture says about races and timers."""
 
 from datetime import date
-from typing import Annotated
+from typing import Annotated, Any
 
 import pytest
 from pydantic import AfterValidator, AwareDatetime, BaseModel, Field, NaiveDatetime, create_model
@@ -18,7 +18,7 @@ class Cart(BaseModel):
 
 
 @pytest.fixture
-def queue(request):
+def queue(request: pytest.FixtureRequest) -> Any:
     return request.getfixturevalue("runlane_queue")
 
 
@@ -30,7 +30,7 @@ def count(days: list[date]) -> int:
     return len(days)
 
 
-def declare_cart():
+def declare_cart() -> Any:
     cart = Workflow("cart", Cart, key="customer")
     click = cart.receive("click", date)
     counted = cart.step(count)
@@ -38,7 +38,7 @@ def declare_cart():
     return cart, click, counted
 
 
-def test_read_follows_a_loop_and_restores_its_types(queue):
+def test_read_follows_a_loop_and_restores_its_types(queue: Any) -> None:
     cart, click, counted = declare_cart()
     run = cart.start(Cart(customer="ada"))
     before = run.read()
@@ -51,7 +51,7 @@ def test_read_follows_a_loop_and_restores_its_types(queue):
     assert (before.input.days, before.result(counted), before.result(click)) == ([], 0, None)
 
 
-def test_finding_a_child_warns_until_the_test_has_waited_for_it(queue):
+def test_finding_a_child_warns_until_the_test_has_waited_for_it(queue: Any) -> None:
     cart, click, _ = declare_cart()
     checkout = Workflow("checkout", Cart)
     filled = checkout.child("filled", cart, needs=[checkout.step(count)])
@@ -65,7 +65,7 @@ def test_finding_a_child_warns_until_the_test_has_waited_for_it(queue):
     assert cart.find("ada").read().input.days == [date(2026, 5, 1)]
 
 
-def test_timeout_names_the_timer_that_a_loop_waits_for(queue):
+def test_timeout_names_the_timer_that_a_loop_waits_for(queue: Any) -> None:
     rollout = Workflow("rollout", Cart)
     staged = rollout.wait("staged", "3s")
 
@@ -80,7 +80,7 @@ def test_timeout_names_the_timer_that_a_loop_waits_for(queue):
     assert run.status() == "completed"
 
 
-def test_fixture_calls_a_conversion_and_reports_its_errors(queue):
+def test_fixture_calls_a_conversion_and_reports_its_errors(queue: Any) -> None:
     cart, click, _ = declare_cart()
     cart.convert(Cart)(lambda stored: Cart(customer=stored["name"]))
 
@@ -91,11 +91,11 @@ def test_fixture_calls_a_conversion_and_reports_its_errors(queue):
         queue.convert(click, "2026-05-01")
 
 
-def digest(annotation):
+def digest(annotation: Any) -> str | None:
     return digest_core_schemas([Codec(create_model("Slot", at=annotation))])
 
 
-def test_types_have_one_digest_only_if_their_rules_are_known_to_be_equal():
+def test_types_have_one_digest_only_if_their_rules_are_known_to_be_equal() -> None:
     assert digest(AwareDatetime) == digest(Annotated[AwareDatetime, Field(description="When")]) is not None
     assert digest(AwareDatetime) != digest(NaiveDatetime)
     assert digest(Annotated[int, AfterValidator(abs)]) is None
