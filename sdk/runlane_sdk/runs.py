@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
-from typing import Any, Generic, Protocol, Self, cast
+from typing import Any, Final, Generic, Protocol, Self, cast
 from uuid import UUID
 
 from pydantic import BaseModel, ValidationError
@@ -15,7 +15,9 @@ from typing_extensions import TypeVar
 
 from runlane_sdk._discovery import is_importing
 from runlane_sdk._engine.arguments import INPUT
+from runlane_sdk._engine.input_types import InputType
 from runlane_sdk._engine.step_graph import UNSUCCESSFUL, Condition
+from runlane_sdk._values.conversions import Converter
 from runlane_sdk._values.large_values import expand, expand_snapshot
 from runlane_sdk._values.snapshots import FindModule, take_snapshot
 from runlane_sdk._values.untyped import as_plain_json
@@ -553,16 +555,27 @@ class RunHandle(Generic[InputT]):
         return cast("T", values if found.for_each else values[0])
 
 
+class _Declared(Protocol):
+    """What reading a run needs of its `Workflow`."""
+
+    @property
+    def input(self) -> InputType: ...
+
+    def find_converter(self, source: str) -> Converter | None: ...
+
+
+WORKFLOWS: Final[dict[str, _Declared]] = {}
+"""The dictionary `workflows.DECLARED`, which this module cannot import."""
+
+
 class _ValueReader:
     """Downloads the values of one run, and restores them with the types that this process has."""
 
     def __init__(self, client: Client, run: Run, workflow: str | None) -> None:
-        from runlane_sdk.workflows import DECLARED  # That module builds on this one.
-
         self.workflow = workflow
         self._client = client
         self._run = run
-        self._declared = DECLARED.get(workflow or run.name)
+        self._declared = WORKFLOWS.get(workflow or run.name)
         self._load = cache(partial(client.get_large_value, run.id))
 
     def read_input(self) -> Any:

@@ -155,7 +155,9 @@ def update(
         path = f"{PATH}/{client.resolve_name(PATH, schedule)}"
         if inputs:
             body["input"] = read_inputs(
-                client, body.get("definition") or client.get(path)["definition"], inputs
+                client,
+                body.get("definition") or get_field(client.get(path), "run", dict[str, object])["definition"],
+                inputs,
             )
         result = client.patch(path, body)
     _print(result, as_json)

@@ -53,7 +53,7 @@ from runlane_sdk._values.untyped import as_plain_json, wrap
 
 OWN_STEP: Final = f"split_part(step_id, '{SEPARATOR}', 1)"
 """SQL for the step that a row waits for: a `receive` step, or the step whose child has that."""
-IS_FOR_CHILD: Final = f"step_id <> {OWN_STEP}"
+IS_FOR_CHILD: Final = f"strpos(step_id, '{SEPARATOR}') > 0"
 
 _ORDERS: Final[Orders] = {"created_at": (sent_values.c.id,)}
 _VALUE: Final = literal_column(without_snapshot_sql("sent_values.value"), JSONB)
