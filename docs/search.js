@@ -13,7 +13,7 @@ const PAGE_TITLE_WEIGHT = 1.2; // A page's introduction outranks a section that 
 const SAME_PAGE_WEIGHT = 0.85;
 const BACKGROUND_WEIGHT = 0.65;
 // A section's location is an absolute URL.
-const BACKGROUND_PAGES = /\/(adr|generated|reference\/sdk)\/|CHANGELOG|CONTRIBUTING|benchmarks|chaos|crash-|extending/;
+const BACKGROUND_PAGES = /\/(generated|reference\/sdk)\/|CHANGELOG|CONTRIBUTING|benchmarks|chaos|crash-|extending/;
 
 // Tags and entities match too, so that no word is found inside them.
 const TOKEN = /<[^>]*>|&#?\w+;|([a-z0-9]+)/gi;

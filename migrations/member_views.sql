@@ -1,5 +1,6 @@
 -- The findings as a member who is limited to projects reads them. For the role `runlane_member`, this view comes
--- before the table of the same name in the search path. Source: docs/adr/0047-limit-members-with-a-database-role.md.
+-- before the table of the same name in the search path.
+-- A column that it does not list reads as its default or NULL, so a new one is hidden until someone adds it.
 --
 -- Edit this file in place. It runs at the end of each migration's transaction, and whenever `runlane admin migrate`
 -- runs. It must therefore also work on older schemas, so it ignores listed columns that do not exist.

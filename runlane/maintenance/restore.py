@@ -4,7 +4,9 @@ Whatever was open at the backup may since have run or been cancelled, and schedu
 more such work once the processes start. So no row is singled out: one pause per workspace holds everything
 that has side effects, until a person ends it.
 
-Source: `docs/adr/0053-pause-side-effects-after-a-restore.md`.
+Failing the open work instead would start its failure handlers, and lose its delays.
+
+Source: `docs/operations/backup/after-restore.md`.
 """
 
 from typing import Final

@@ -5,7 +5,7 @@ needed to create them again. A change has two parts. The first, in the caller's 
 and takes effect at once. `sync_role` then changes the role, which the credential's sessions could delay.
 All functions need the owner role.
 
-Source: `docs/adr/0067-limit-workers-with-database-roles.md`.
+Source: `docs/concepts/threat-model.md`, "Applications' workers".
 """
 
 import asyncio

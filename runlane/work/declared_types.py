@@ -3,7 +3,10 @@
 Types are given as the JSON Schemas that pydantic generates, and values as JSON values. This module does no
 I/O. Its messages name fields and types, but never a value, which may be secret.
 
-Source: `docs/adr/0065-run-a-step-if-its-data-fits.md`.
+A value fits if the reader gets all that the writer meant, unchanged. JSON Schema cannot tell a `Decimal` from
+`float | str`, so that union counts as a `Decimal`.
+
+Source: `docs/guides/workflows/deploy.md`, "Change a model or a signature".
 """
 
 import operator

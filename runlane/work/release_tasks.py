@@ -1,7 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The tasks that each release has served, and the rule that leaves their items to the current release.
 
-Source: `docs/adr/0065-run-a-step-if-its-data-fits.md`.
+Whether the current release's workers are online does not count, so that a restart is no rollback.
+
+Source: `docs/guides/workflows/deploy.md`.
 """
 
 from collections.abc import Collection, Mapping, Sequence

@@ -1,6 +1,9 @@
 """The versions of a task, and whether a call that was made for one of them fits another. No I/O.
 
-Source: `docs/adr/0065-run-a-step-if-its-data-fits.md`.
+A call does not say which version has made it. The worker's own is assumed if that existed at the time and
+accepts the arguments.
+
+Source: `docs/guides/tasks/deploy.md`.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -131,7 +131,7 @@ AUDIT_ACTIONS: Final = frozenset(
         "workspace.updated",
     )
 )
-"""The audit actions (ADR 0017). Source: event bridge specification, "Domains in the catalog"."""
+"""The audit actions. Source: event bridge specification, "Domains in the catalog"."""
 
 
 CAUSE_BULK: Final = "bulk"

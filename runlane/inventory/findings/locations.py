@@ -4,7 +4,7 @@
 Findings are shared across targets, so whoever changes locations holds `lock_findings` and then locks the
 findings' rows.
 
-Source: `docs/adr/0040-share-findings-between-names-and-addresses.md`.
+Source: `docs/concepts/inventory.md`, "Duplicate findings across names and addresses".
 """
 
 from collections.abc import Collection

@@ -8,7 +8,10 @@ that did not try gives none, and one without an answer waits for `silence`. `lif
 A check of a name that anyone can claim also passes once a stranger has claimed it. That is proof only if the
 job shows that the record, script tag or route no longer refers to the name.
 
-Source: `docs/adr/0036-resolve-only-on-proof.md`.
+A finding's witness is never replaced by that of a page without the finding, because a long outage would then
+pass as a redesign.
+
+Source: `docs/concepts/inventory.md`, "When a finding is resolved".
 """
 
 from collections import defaultdict

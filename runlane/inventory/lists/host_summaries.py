@@ -3,7 +3,10 @@
 
 Triggers add a row to `pending_summary_hosts` in the transaction that changes a host. Until the lanes process
 has refreshed it, readers use the inventory instead of its summary. A late refresh therefore makes an answer
-slow, but never wrong. Source: `docs/adr/0056-answer-exactly-at-any-size.md`.
+slow, but never wrong.
+
+Row-level security rules out a trigram index, because `LIKE` is not leakproof. Code that searches or judges by
+another column must add it to the triggers, in a migration that queues all hosts.
 """
 
 from collections import defaultdict

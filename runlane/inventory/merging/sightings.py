@@ -5,7 +5,7 @@ A weakness of a service is one finding for all hosts on its address, and follows
 weakness of a site is one finding for all addresses of its name, and for the hosts and ports that reach the
 same site. A dismissed finding is never combined with that of another server.
 
-Source: `docs/adr/0040-share-findings-between-names-and-addresses.md`.
+Source: `docs/concepts/inventory.md`, "Duplicate findings across names and addresses".
 """
 
 import re

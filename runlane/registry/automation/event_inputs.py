@@ -4,7 +4,7 @@
 The integrations lane calls this in the transaction that deduplicates its events, as it does for tasks with
 `on=`. `event_runs` then starts one run for each queued event.
 
-Source: `docs/adr/0062-snooze-tasks-and-retest-findings-in-workflows.md`.
+Source: `docs/guides/workflows/findings.md`.
 """
 
 from collections import defaultdict

@@ -17,7 +17,9 @@ lost nor doubled. A definition has one open command, whose lock makes its events
 | raises an unexpected error | is parked, and only later events with its key wait for it |
 | would be too far down a chain, or is no longer wanted | is dropped, with `workflow.trigger.stopped` |
 
-Source: `docs/adr/0049-start-one-run-per-event.md`.
+These events are not debounced, because each carries data.
+
+Source: `docs/guides/automation.md`.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,6 +1,6 @@
 """The worker function that decides whether a step of another release's run can be executed, and how.
 
-Source: `docs/adr/0065-run-a-step-if-its-data-fits.md`.
+Source: `docs/guides/workflows/deploy.md`, "Change a model or a signature".
 """
 
 from collections.abc import Mapping

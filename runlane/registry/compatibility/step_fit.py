@@ -3,7 +3,9 @@
 `runlane.work.declared_types` has the rule for one value. This module knows where a step's arguments come
 from, and who reads its result. `stored_runs` loads what it needs.
 
-Source: `docs/adr/0065-run-a-step-if-its-data-fits.md`.
+Readers are judged before a step starts, because afterwards its effect has happened.
+
+Source: `docs/guides/workflows/deploy.md`, "Change a model or a signature".
 """
 
 import json

@@ -1,6 +1,10 @@
 """What a release is, and to which release a worker belongs. This module does no I/O.
 
-Source: `docs/adr/0058-store-one-current-release-per-application.md`.
+A revision names a release, because a digest of its workflows could not tell a revert from a restart. One
+revision can yield other workflows, which make the release `APPLICATION@REVISION~2`. Releases are never
+deleted, because a worker of a forgotten one would deploy it again.
+
+Source: `docs/guides/workflows/deploy.md`.
 """
 
 import hashlib

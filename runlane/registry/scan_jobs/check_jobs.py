@@ -5,7 +5,7 @@ Only HTTP and TLS tell a server which name was used. All other checks run once p
 whose `spec.shared_with` lists the other hosts. Where the name matters, these hosts get a job with
 `spec.site_only` too.
 
-Source: `docs/adr/0040-share-findings-between-names-and-addresses.md`.
+Source: `docs/concepts/inventory.md`, "Duplicate findings across names and addresses".
 """
 
 from typing import Any, Final

@@ -5,7 +5,10 @@ Every job gets `spec.digests`, of its options and of the service's state. `mergi
 them when the job ends, and a run with `max_age_days` leaves out the jobs whose digests are the same. The
 third entry is the release whose checks the state describes. A claim by any other release clears the state.
 
-Source: `docs/adr/0044-scan-by-change.md`.
+Uncommon ports take turns by address. A slice of the ports for each day would be lost whenever a scan is
+skipped.
+
+Source: `docs/guides/schedules/by-change.md`.
 """
 
 import json

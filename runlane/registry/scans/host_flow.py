@@ -8,7 +8,9 @@ It is then *flowing*: each pass admits the hosts that all those steps are done w
 A scan also finds names, in certificates and links. The steps of a run that can do so stay open until all
 are drained, and then take these late names in another round.
 
-Source: `docs/adr/0045-let-hosts-flow-through-steps.md`.
+The time between passes grows with a run's age, which bounds its history.
+
+Source: `docs/concepts/architecture.md`, "Life of a job".
 """
 
 from collections import defaultdict

@@ -5,7 +5,7 @@ A step's job stores no link to a retest. The lanes process compares the job with
 so a retest that is cancelled, refused or deleted cannot leave the step waiting. The run's workflow keeps the
 step's timeout, as it does for an approval.
 
-Source: `docs/adr/0062-snooze-tasks-and-retest-findings-in-workflows.md`.
+Source: `docs/guides/workflows/findings.md`.
 """
 
 import json

@@ -1,7 +1,11 @@
 """The checks that ask a site to describe its API, and then find out whether that API needs a login.
 
 They know no product. An OpenAPI document names the operations to try, and an MCP server lists its tools.
-Source: `docs/adr/0066-ask-services-to-describe-themselves.md`.
+
+An OpenAPI finding is located at an operation, so that hiding the document does not end it. The clients of
+grpcio and the MCP SDK are not used, because they would bypass the scan's scope and rate limit.
+
+Source: `docs/reference/probes.md`, "APIs that describe themselves".
 """
 
 import asyncio

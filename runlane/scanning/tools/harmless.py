@@ -2,7 +2,8 @@
 
 Many applications act on a GET request, and an action can have any name in any language. A URL is therefore
 judged by its form, and `WebClient.may_follow` adds what is known about its site.
-Source: `docs/adr/0037-harmless-by-default.md`.
+
+Source: `docs/guides/intrusive.md`.
 """
 
 import re

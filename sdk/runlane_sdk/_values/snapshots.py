@@ -4,7 +4,9 @@ JSON in PostgreSQL loses the order of a `dict`, the name of a time zone and most
 validators again. A snapshot keeps all that, and restoring it calls no validator. It is JSON text in which a
 part that JSON lacks is written as `{"$": [kind, ...]}`.
 
-Source: `docs/adr/0057-share-definitions-and-values-with-the-sdk.md`.
+Unlike a pickle, it can name only models, dataclasses, enums, named tuples and some standard types.
+
+Source: `docs/guides/workflows/values.md`.
 """
 
 import dataclasses

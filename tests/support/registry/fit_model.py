@@ -1,6 +1,6 @@
 """What a run's steps should get after a deployment, and which of them should wait.
 
-This restates `docs/adr/0065-run-a-step-if-its-data-fits.md`, over the types in `drawn_versions`.
+This restates `docs/guides/workflows/deploy.md`, over the types in `drawn_versions`.
 It must not use Runlane's code. A value is JSON in which every default is filled in.
 """
 

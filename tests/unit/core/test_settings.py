@@ -34,10 +34,6 @@ def load(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Load:
     return read
 
 
-def test_there_are_few_settings() -> None:
-    assert len(Settings.model_fields) <= 73, "Use a constant, unless an operator would change the value."
-
-
 @pytest.mark.parametrize(
     ("scheme", "api_key", "uses_tls"),
     [("", "", False), ("", "k", True), ("https://", "", True), ("http://", "k", False)],

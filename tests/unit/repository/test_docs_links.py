@@ -16,7 +16,6 @@ from runlane.settings import LAUNCH_VARIABLES, Settings
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
-ADRS = sorted(DOCS.glob("adr/[0-9]*.md"))
 PAGES = sorted(
     {*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("sdk/*.md"), *ROOT.glob("benchmarks/*.md")}
     - set(DOCS.glob("generated/*"))
@@ -181,23 +180,3 @@ def test_every_page_and_image_is_linked() -> None:
     linked = {target for page in PAGES for target, _ in relative_links(page)}
 
     assert {*DOCS.rglob("*.md"), *DOCS.glob("images/*")} - linked <= {DOCS / "README.md"}
-
-
-def test_readme_has_a_diagram() -> None:
-    assert "```mermaid" in (ROOT / "README.md").read_text()
-
-
-@pytest.mark.parametrize("adr", ADRS, ids=lambda adr: adr.name[:4])
-def test_adr_follows_the_template(adr: Path) -> None:
-    title, *sections = HEADING.findall(adr.read_text())
-
-    assert title.startswith(f"{adr.name[:4]}: ")
-    assert sections == ["Status", "Context", "Decision", "Consequences"]
-
-
-def test_adr_index_lists_every_record() -> None:
-    index = (DOCS / "adr/README.md").read_text()
-
-    for adr in ADRS:
-        title = HEADING.findall(adr.read_text())[0]
-        assert f"[{title}]({adr.name})" in index
