@@ -220,7 +220,8 @@ service_coverage = table(
     tenant_fk("service_id", "asset_services", ondelete="CASCADE"),
 )
 
-# A host whose services must be matched again. Triggers add most rows.
+# A host whose services must be matched again. Triggers add most rows, so a column that matching reads
+# must be in them, or its changes are noticed only at night.
 pending_matches = table(
     "pending_matches",
     uuid_pk(),
