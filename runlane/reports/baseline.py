@@ -71,7 +71,7 @@ def is_possible(finding: Finding) -> bool:
 
 
 def _list_places(finding: Finding, *, with_evidence: bool) -> list[tuple[object, ...]]:
-    """Return a finding's identities. A baseline of 0.2.0 identifies a secret only `with_evidence`."""
+    """Return a finding's identities. A baseline without digests identifies a secret only `with_evidence`."""
     # A query may hold a random payload, and any of its hosts may be the one that a finding is named after.
     tags = finding.get("tags", ())
     paths = {identify_path(urlsplit(finding["url"] or "").path, tags)}

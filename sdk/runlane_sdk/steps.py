@@ -206,7 +206,7 @@ class JobSources(BaseModel, frozen=True):
     definition: dict[str, Any]
     input: dict[str, Any]
     validation: InputValidation | None
-    """None in the reruns of a run from before 0.3.0, whose steps validated only what they took."""
+    """None in the reruns of a run whose steps have validated only what they took."""
     step_id: str
     subject_id: UUID
     spec: dict[str, Any]

@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The adoption of findings that were stored under the key of a single file.
 
-0.1.0 kept a build's hash in the key, and 0.2.0 a secret's file. A file also has a key of its own until a scan
+A stored key can contain a build's hash, or a secret's file. A file also has a key of its own until a scan
 finds its folder's listing, or if another tool reports it. A token that the site keeps renewing has the key of
 its previous value.
 
