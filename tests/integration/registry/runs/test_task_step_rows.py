@@ -11,6 +11,7 @@ from uuid import UUID
 
 import pytest
 from temporalio.api.history.v1 import HistoryEvent
+from temporalio.client import WorkflowFailureError
 
 from activities import runs as run_activities
 from lanes.tasks import backlogs
@@ -216,7 +217,7 @@ async def test_attempts_of_a_task_count_for_its_job_and_run(
     assert await run_harness.value(retried) == ["1", "2"]
     assert (await run_harness.handle(run_id).describe()).typed_search_attributes[JOB_RETRIES] == 2
     _, ending, text = read_rows(await read_events(run_harness, run_id))[-1]
-    assert (ending, drop_duration(text).endswith(", 2 retries.")) == (status, True)
+    assert (ending, drop_duration(text).endswith(". Attempts: 3.")) == (status, True)
 
 
 @pytest.mark.slow
@@ -374,3 +375,18 @@ async def test_lone_wait_is_shown_by_its_timer_alone(run_harness):
     events = await read_events(run_harness, run_id)
     timers = [event for event in events if get_kind(event) == "timer_started"]
     assert (read_rows(events), json.loads(timers[0].user_metadata.summary.data)) == ([], "End of step nap")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outcome", ["completed", "failed"])
+async def test_failure_says_how_the_compensations_ended(run_harness: RunHarness, outcome: str) -> None:
+    refund = echo(fails=outcome == "failed") | {"undoes": "charge"}
+    refund.pop("needs", None)
+    async with fake_queue_worker(run_harness), lanes(run_harness):
+        run_id = await run_harness.start(
+            define(charge=echo(), refund=refund, ship=echo("charge", fails=True))
+        )
+        with pytest.raises(WorkflowFailureError) as failure:
+            await run_harness.handle(run_id).result()
+
+    assert str(failure.value.cause).endswith(f" Compensations: refund {outcome}.")
