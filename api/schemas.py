@@ -179,6 +179,18 @@ Reason = Annotated[Printable, StringConstraints(max_length=1000)]
 ReasonQuery = Annotated[Reason | None, Query(description="Reason to record in the audit log.")]
 
 
+class Confirmed(RequestModel):
+    """A request for an action that has a preview."""
+
+    # It is no part of what an idempotency key identifies.
+    shown: list[Annotated[Printable, Field(max_length=1_000)]] | None = Field(
+        default=None,
+        max_length=10_000,
+        exclude=True,
+        description="The preview's `shown`. The action is refused (`plan.changed`) if it would do more.",
+    )
+
+
 class ReasonRequest(RequestModel):
     """An optional reason to record in the audit log."""
 

@@ -1489,6 +1489,7 @@ CREATE TABLE job_histories (
     is_given_up boolean DEFAULT false NOT NULL,
     concurrency_per text,
     key_wait text,
+    redone_by uuid,
     CONSTRAINT job_histories_check CHECK (((status = ANY (ARRAY['completed'::text, 'failed'::text, 'cancelled'::text])) = (closed_at IS NOT NULL))),
     CONSTRAINT job_histories_hops_check CHECK (((hops >= 0) AND (hops <= 8))),
     CONSTRAINT job_histories_key_wait_check CHECK ((key_wait = ANY (ARRAY['wait'::text, 'replace'::text]))),
@@ -1510,6 +1511,7 @@ COMMENT ON COLUMN job_histories.jobs_pruned_at IS 'Pruned runs are not listed bu
 COMMENT ON COLUMN job_histories.redacted_input IS 'The input without its credentials, if it has any.';
 COMMENT ON COLUMN job_histories.target_ids IS 'The targets that a thin run no longer has in run_targets.';
 COMMENT ON COLUMN job_histories.key_wait IS 'Set until a run that was started with if_running has its key.';
+COMMENT ON COLUMN job_histories.redone_by IS 'Its correction, or the run that retries its last failed job.';
 ALTER TABLE ONLY job_histories
     ADD CONSTRAINT job_histories_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY job_histories

@@ -32,7 +32,7 @@ from api.notifications.routes import count_unread_notifications
 from api.problems import to_problem
 from api.schemas import RequestModel
 from runlane.bridge.bus.audit import AuditAction
-from runlane.core.errors import Forbidden, Invalid, Refused
+from runlane.core.errors import Forbidden, Invalid, NotFound, Refused
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db.connection import Connection
 from runlane.db.project_limits import limit_to_projects, whole_workspace
@@ -148,6 +148,8 @@ async def _submit(route: ConsoleRoute, context: Context, form: Form) -> Response
     request, values = context.request, context.values
     try:
         security.require_csrf_token(request, context.value("_csrf"))
+        if form.can_replan and context.value("_preview"):
+            return await _show_form(route, context, form)
         # The count of a running scan changes, so compare with the number that the form showed.
         shown = context.value("_count") or str(form.count)
         if form.needs_typed_count and context.value("_typed").replace(",", "").strip() != shown:
@@ -215,11 +217,25 @@ async def _show_form(
         fields.append(
             forms.Field("_typed", "Count", f"Type {form.count} to confirm.", kind="text", is_required=True)
         )
+    status = error.status if error else HTTPStatus.OK
+    plan = None
+    is_refused = False
+    try:
+        plan = await form.plan() if form.plan else None
+    except Refused as refusal:
+        if isinstance(refusal, NotFound) and not form.can_replan:
+            raise
+        error = error or refusal
+        is_refused = True
     errors = forms.assign_errors(fields, error.fields) if error else {}
     return await _show(
         context,
         "form.html",
-        error.status if error else HTTPStatus.OK,
+        status,
+        plan=plan,
+        is_refused=is_refused,
+        is_possible=form.can_replan or not is_refused,
+        is_submitted=request.method == "POST",
         route=route,
         form=form,
         fields=fields,
@@ -228,7 +244,7 @@ async def _show_form(
         error=forms.name_fields(scrub_text(error.detail), fields) if error else "",
         errors={name: forms.name_fields(scrub_text(message), fields) for name, message in errors.items()},
         remedy=error and _REMEDIES.get(error.code),
-        is_valid=request.method == "POST" and not error,
+        is_valid=bool(form.can_validate and request.method == "POST" and not error),
         back=_return_path(context),
     )
 

@@ -17,6 +17,7 @@ from api.etags import etag
 from api.schemas import ReasonRequest, RequestModel
 from runlane.core.errors import Invalid
 from runlane.db.pagination import MAX_LIMIT
+from runlane.registry.runs.action_plans import ActionPlan
 from runlane_sdk._values.validation import describe_problem
 from runlane_sdk.scope import Scope
 
@@ -117,6 +118,10 @@ class Form:
     """The text of the submit button, if it is not the action's label."""
     can_validate: bool = False
     """Whether to offer a button that calls `submit` and rolls its changes back."""
+    plan: Callable[[], Awaitable[ActionPlan | None]] | None = None
+    """Previews the action for the current values. `submit` passes `Context.shown` on to the action."""
+    can_replan: bool = False
+    """Whether the plan depends on the fields, so that a button shows it again."""
 
     @property
     def is_upload(self) -> bool:

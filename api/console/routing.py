@@ -84,6 +84,13 @@ class Context:
         """Return an input exactly as it was sent, or an empty string."""
         return self.values.get(name, [""])[0]
 
+    @property
+    def shown(self) -> list[str] | None:
+        """What the member has confirmed of the form's plan, or None if the form had none."""
+        if "_shown" not in self.values:
+            return None
+        return " ".join(self.values["_shown"]).split()
+
     def can(self, permission: Permission) -> bool:
         return self.access.principal.has(permission)
 

@@ -31,9 +31,10 @@ from runlane.registry.definitions import service as definition_service
 from runlane.registry.definitions.service import DefinitionDetail, DefinitionVersion, SavedDefinition
 from runlane.registry.definitions.warnings import list_warnings
 from runlane.registry.inspection.workflow_summaries import WorkflowSummary, list_summaries
-from runlane.registry.releases import activation, check, queries
+from runlane.registry.releases import activation, check, queries, rollbacks
 from runlane.registry.releases.check import ReleaseCheck
 from runlane.registry.releases.queries import ReleaseSummary
+from runlane.registry.runs.action_plans import ActionPlan
 from runlane.workspaces.api_keys import Permission
 
 router = create_router("definitions")
@@ -116,6 +117,14 @@ async def roll_back(access: WorkspaceAdmin, resources: AppResources, body: Rollb
     return RolledBack(release=release.name, check=found.to_check())
 
 
+@router.post("/releases/rollback/preview", responses=problems(NotFound, Conflict))
+async def preview_rollback(access: WorkspaceAdmin, resources: AppResources, body: Rollback) -> ActionPlan:
+    """Show which release a rollback would make current, and what that cannot run. This changes nothing."""
+    audit = access.audit_context(body.reason)
+    async with resources.system_connection(access.workspace_id) as conn:
+        return await rollbacks.plan_rollback(conn, access.workspace_id, body.application, body.to, audit)
+
+
 @router.post("/releases/hand-over", responses=problems(NotFound))
 async def hand_over(access: WorkspaceAdmin, resources: AppResources, body: HandOver) -> HandedOver:
     """Give one application's workflow to another application. Open runs keep their release."""
@@ -158,6 +167,16 @@ async def roll_back_everywhere(access: PlatformAdmin, resources: AppResources, b
         releases = await activation.roll_back(conn, None, body.application, body.to, audit)
     found = await check.check_everywhere(access.conn, {each.workspace_id: each.name for each in releases})
     return RolledBack(release=releases[0].name, check=found)
+
+
+@router.post("/platform/releases/rollback/preview", responses=problems(NotFound, Conflict))
+async def preview_rollback_everywhere(
+    access: PlatformAdmin, resources: AppResources, body: Rollback
+) -> ActionPlan:
+    """Show what a rollback in every workspace would do. This changes nothing."""
+    audit = access.audit_context(body.reason)
+    async with resources.system_connection(None) as conn:
+        return await rollbacks.plan_rollback(conn, None, body.application, body.to, audit)
 
 
 @router.get("/held-events")

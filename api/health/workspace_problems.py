@@ -72,7 +72,8 @@ class _Work:
 
 def _run_error_sql(run: str) -> str:
     """Build the error of a failed run. It is null if a person refused the run, or has repeated it."""
-    return f"""CASE WHEN {run}.status = 'failed' AND {run}.successor_id IS NULL THEN coalesce({run}.failure, (
+    return f"""CASE WHEN {run}.status = 'failed' AND num_nonnulls({run}.successor_id, {run}.redone_by) = 0
+THEN coalesce({run}.failure, (
   SELECT format('Step %s failed: %s', j.step_id, coalesce((
     SELECT message FROM job_error_logs WHERE workspace_id = j.workspace_id AND job_id = j.id
     ORDER BY last_occurred_at DESC LIMIT 1), j.reason))

@@ -9,7 +9,19 @@ from uuid import UUID
 import pydantic
 from fastapi import Response
 
-from api.console.components import Column, Facts, Link, Pager, Severity, Status, Table, Text, View, id_link
+from api.console.components import (
+    Column,
+    Facts,
+    Link,
+    Notice,
+    Pager,
+    Severity,
+    Status,
+    Table,
+    Text,
+    View,
+    id_link,
+)
 from api.console.formatting import as_text, humanize, plural, with_query
 from api.console.forms import REASON, Done, Field, Form, invalid_fields, scope_fields, validate
 from api.console.pages.events import subject_link
@@ -177,6 +189,10 @@ def _status(integration: Integration) -> Status:
     return Status("failing" if is_failing and integration.status == "active" else integration.status)
 
 
+def _get_delivery_status(delivery: replay.Delivery) -> Status:
+    return Status("redelivered" if delivery.successor_id else delivery.state)
+
+
 def _kind_label(kind: str) -> str:
     return "GitHub" if kind == "github" else humanize(kind)
 
@@ -231,7 +247,7 @@ async def show_integration(context: Context, integration_id: UUID) -> View:
         "Disabled because": integration.disabled_reason,
     }
     columns = [
-        Column("Status", lambda delivery: Status(delivery.state), "s"),
+        Column("Status", _get_delivery_status, "s"),
         Column("Event", lambda delivery: Link(delivery.type, f"/integrations/deliveries/{delivery.id}")),
         Column("Result", lambda delivery: delivery.error or delivery.ticket or delivery.status),
         Column("Attempts", "attempts", "xs"),
@@ -270,16 +286,21 @@ async def show_delivery(context: Context, delivery_id: UUID) -> View:
         Column("Error", "error"),
         Column("Response", "excerpt"),
     ]
+    latest = Link(
+        "This event was redelivered. Open its latest delivery.",
+        f"/integrations/deliveries/{delivery.successor_id}",
+    )
     blocks = [
+        Notice(latest) if delivery.successor_id else None,
         Facts(facts),
         Table(delivery.attempt_history, columns, title="Attempts", wrap=True),
         Text("Body", delivery.body),
     ]
     path = f"/integrations/deliveries/{delivery_id}"
-    actions = [f"{path}/resend"] if delivery.ended_at else []
+    actions = [f"{path}/resend"] if delivery.ended_at and not delivery.successor_id else []
     if not delivery.ended_at and delivery.attempt_history:
         actions.append(f"{path}/retry")
-    return View(delivery.type, blocks, badges=[Status(delivery.state)], actions=actions)
+    return View(delivery.type, blocks, badges=[_get_delivery_status(delivery)], actions=actions)
 
 
 @action("/integrations/deliveries/{delivery_id:uuid}/resend", Permission.INTEGRATIONS_WRITE, "Redeliver")

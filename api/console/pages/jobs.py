@@ -108,7 +108,7 @@ async def _load_job_columns(context: Context, jobs: Sequence[Job]) -> list[Colum
 
     def identify(job: Job) -> Lines:
         step = None if describe_subject(job) == job.step_id else f"Step {job.step_id}"
-        details = (step, job.tool_id, humanize(job.reason or ""))
+        details = (step, job.tool_id, humanize(job.reason or ""), job.successor_id and "Retried")
         return Lines(link_job(job), " · ".join(each for each in details if each))
 
     run = Column("Run", lambda job: links.get(job.run_id) or id_link("/runs", job.run_id))
@@ -171,6 +171,7 @@ async def show_job(context: Context, job_id: UUID) -> View | Response:
         "Created": job.created_at,
         "Finished": job.completed_at,
         "Rerun of": id_link("/jobs", job.retry_of),
+        "Rerun as": id_link("/jobs", job.successor_id),
         "ID": Mono(job.id),
     }
     attempt_columns = [
@@ -183,6 +184,8 @@ async def show_job(context: Context, job_id: UUID) -> View | Response:
     ]
     is_plain = job.status == JobStatus.COMPLETED and not job.reason
     blocks = [
+        job.successor_id
+        and Notice(Link("This job was retried. Open the retry.", f"/jobs/{job.successor_id}")),
         None if is_plain else Notice(sentence(diagnosis.text), Status(job.status).tone),
         Text("Result", format_result(job.result)),
         await list_large_values(context, job.run_id, {"result": job.result}),
@@ -198,7 +201,7 @@ async def show_job(context: Context, job_id: UUID) -> View | Response:
         Text("Input", job.spec, is_folded=True),
     ]
     result = f"{path}/result" if any(attempt.result_bytes for attempt in attempts) else None
-    actions = [result, f"{path}/{'cancel' if is_open else 'rerun'}"]
+    actions = [result, None if job.successor_id else f"{path}/{'cancel' if is_open else 'rerun'}"]
     return View(_describe_job(job), blocks, badges=[Status(job.status)], actions=actions)
 
 

@@ -48,14 +48,6 @@ def link_unsettled_child(run: RunDetail) -> Notice | None:
     return Notice(link, "warn")
 
 
-async def has_owing_child(context: Context, run: RunDetail) -> bool:
-    """Return whether a descendant owes an undo, which must run before the run can be rerun."""
-    if not run.unsettled_child_id:
-        return False
-    children = await get_runs(context.access.conn, context.access.workspace_id, [run.unsettled_child_id])
-    return any(child.owed_undos != child.held_undos for child in children.values())
-
-
 async def load_repetitions(context: Context, run: Run) -> Table | None:
     """List the runs of a chain around this run, each with the result of its repeating step."""
     if not run.chain_id:

@@ -306,7 +306,7 @@ def _list_actions(run: ListedRun) -> list[str]:
         return [f"/runs/{run.id}/steps/{run.current_step}/{verb}" for verb in ("refuse", "approve")]
     if run.unknown_pivots:
         return [f"/runs/{run.id}/steps/{run.unknown_pivots[0]}/record"]
-    is_continued = run.parent_id or run.next_id or run.successor_id
+    is_continued = run.parent_id or run.next_id or run.successor_id or run.redone_by
     needs_decision = run.owed_undos != run.held_undos or run.unsettled_child_id
     can_rerun = run.status is RunStatus.FAILED and not (is_continued or needs_decision)
     return [f"/runs/{run.id}/rerun-failed"] if can_rerun else []

@@ -1,30 +1,26 @@
 """The releases on the console's Workflows page, and their actions."""
 
-from collections.abc import Collection
 from uuid import UUID
 
 from api.console.components import Block, Column, Lines, Link, Table, Toned, View
 from api.console.formatting import plural, with_query
-from api.console.forms import Done, Field, Form
+from api.console.forms import Done, Field, Form, parse
 from api.console.routing import Context, action, page
 from api.definitions import routes as rest
 from api.definitions.schemas import ReleaseQuery, Rollback
 from api.schemas import ReasonRequest
 from runlane.registry.automation.held_events import get_workflow_name
 from runlane.registry.releases.queries import ReleaseSummary
+from runlane.registry.runs.action_plans import ActionPlan
 from runlane.workspaces.api_keys import Permission
 
 
-def _describe_status(release: ReleaseSummary, unserved: Collection[str]) -> object:
-    """`unserved` has the applications whose current release has no worker."""
+def _describe_status(release: ReleaseSummary) -> object:
     if release.is_current:
         return Toned("Current", "good") if release.workers else Toned("Current, without a worker", "warn")
     status = "Replaced, with open runs" if release.open_runs else "Replaced"
     if release.is_needed is None:
         return status
-    if release.application in unserved:
-        remedy = "Its workers leave new runs to the current release. Start a worker of that, or roll back."
-        return Lines(status, f"{release.needed_for or ''} {remedy}".strip())
     return Lines(status, release.needed_for or "Its workers are no longer needed.")
 
 
@@ -35,10 +31,9 @@ def _list_actions(release: ReleaseSummary) -> list[str]:
 
 async def _load_table(context: Context, *, is_complete: bool) -> Table:
     found = await rest.list_releases(context.access, context.resources, ReleaseQuery(all=is_complete))
-    unserved = {each.application for each in found.items if each.is_current and not each.workers}
     columns = [
         Column("Release", "name"),
-        Column("Status", lambda each: _describe_status(each, unserved)),
+        Column("Status", _describe_status),
         Column("Workers", lambda each: each.workers or "None"),
         Column("Open runs", "open_runs", "xs"),
         Column("Deployed", "created_at", "xs"),
@@ -92,11 +87,15 @@ async def roll_back(context: Context) -> Form:
         Field("to", "Release", default=context.value("to")),
         Field("reason"),
     ]
-    text = (
-        "New runs, triggers and schedules will follow this release, and open runs keep theirs. "
-        "Also start its workers. The others then take only what it cannot run."
-    )
-    return Form(text, submit, model=Rollback, fields=fields, button="Roll back")
+
+    async def plan() -> ActionPlan | None:
+        if not context.value("application"):
+            return None
+        body = parse(Rollback, {name: context.values.get(name, ()) for name in ("application", "to")})
+        return await rest.preview_rollback(context.access, context.resources, body)
+
+    text = "Make another release of an application current."
+    return Form(text, submit, model=Rollback, fields=fields, button="Roll back", plan=plan, can_replan=True)
 
 
 @action("/workflows/{definition_id:uuid}/discard-events", Permission.RUNS_WRITE, "Discard", "danger")

@@ -285,7 +285,9 @@ async def list_runs(context: Context) -> View:
 
 def _list_row_actions(runs: Sequence[ListedRun]) -> list[str]:
     """Return the actions on selected rows, without those that every one of these runs would refuse."""
-    repeatable = [run for run in runs if run.closed_at and not (run.successor_id or run.parent_id)]
+    repeatable = [
+        run for run in runs if run.closed_at and not (run.successor_id or run.redone_by or run.parent_id)
+    ]
     has_failure = any(run.status is not RunStatus.COMPLETED or run.current_step for run in repeatable)
     is_possible = {
         "/runs/rerun-failed": has_failure or any(run.owed_undos for run in runs),

@@ -1,10 +1,11 @@
 """Console pages for runs, with a graph of their steps and actions such as cancelling."""
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import islice
+from typing import Final
 from uuid import UUID
 
 from fastapi import Response
@@ -30,11 +31,10 @@ from api.console.components import (
     run_tabs,
 )
 from api.console.formatting import as_text, duration, humanize, plural, precise_duration, sentence
-from api.console.forms import REASON, Done, Field, Form, scope_fields, validate
+from api.console.forms import REASON, Done, Field, Form, parse, scope_fields, validate
 from api.console.graph_layout import lay_out, link_step
 from api.console.pages.large_values import list_large_values
 from api.console.pages.linked_runs import (
-    has_owing_child,
     link_unsettled_child,
     load_children,
     load_parent,
@@ -42,7 +42,7 @@ from api.console.pages.linked_runs import (
     load_unread_values,
 )
 from api.console.pages.run_list import format_run_duration, get_run_status
-from api.console.pages.scan_form import INPUT, NO_REUSE, build_start_form
+from api.console.pages.scan_form import INPUT, NO_REUSE, build_start_form, list_key_fields
 from api.console.pages.steps import (
     describe_suppliers,
     get_principal,
@@ -59,11 +59,10 @@ from api.jobs.schemas import StepQuery
 from api.pauses.routes import list_pauses
 from api.runs import routes as rest
 from api.runs.reruns import RerunResponder
-from api.runs.schemas import RerunRun, RunDetail
+from api.runs.schemas import CancelRequest, RerunRun, RunDetail
 from api.schemas import ReasonRequest
 from runlane.core import names
-from runlane.core.errors import Conflict
-from runlane.core.validation import raising_refused
+from runlane.core.errors import Conflict, Refused
 from runlane.inventory import history
 from runlane.inventory.lists import counts
 from runlane.inventory.lists.finding_groups import count_findings
@@ -73,17 +72,25 @@ from runlane.registry.inspection.outcome import RunOutcome, get_run_outcome, sum
 from runlane.registry.inspection.queries import Run, find_repeating_step, get_definition_source
 from runlane.registry.inspection.release_fit import find_misfits
 from runlane.registry.inspection.timeline import Phase
-from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus
+from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus, StepStatus
+from runlane.registry.runs import action_plans, redone_runs, rerun
+from runlane.registry.runs.action_plans import ActionPlan
+from runlane.registry.runs.lookups import read_run
 from runlane.registry.runs.reuse import find_newer_run
-from runlane.registry.runs.run_states import load_steps, read_stop_state
 from runlane.registry.scans.imports import get_import
 from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk._engine.cancellation import CancelAction, CancelPlan, plan_cancellation
-from runlane_sdk._engine.rerun_plans import plan_rerun
+from runlane_sdk._engine.reruns import RerunRequest
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
 from runlane_sdk._values.large_values import describe_references, find_references
 from runlane_sdk.outcomes import CancelOutcome
+
+_MAX_CHECKED_JOBS: Final = 20
+"""With more jobs in progress, only the dialog finds out whether it is too late to cancel a run."""
+_EVIDENT_REFUSALS: Final = (
+    "run.has_successor", "run.has_next", "run.is_child", "run.not_undone", "run.not_failed"
+)  # fmt: skip
+"""The page already links to what would work instead of these reruns."""
 
 
 def is_blocked(run: Run) -> bool:
@@ -144,13 +151,17 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
         repeating_step = await find_repeating_step(access.conn, access.workspace_id, run_id)
     steps = list_steps(run, bars, step)
     problem, pending = await _explain_waiting(context, run) if is_open else (None, None)
+    actions, refusals = await _list_actions(context, run)
     # Blocks whose height changes come last, so that live updates do not move the others.
     blocks: list[Block | None] = [
         await load_parent(context, run),
+        run.redone_by
+        and Notice(Link("Open the newer run that has redone this one.", f"/runs/{run.redone_by}")),
         link_unsettled_child(run),
         problem,
         await _warn_if_stranded(context, run),
         *await _summarize(context, run, outcome, exposures),
+        *(Notice(text) for text in refusals),
         replace(lay_out(run.steps, run_id, repeating_step), selected=step.step_id if step else None),
         await load_repetitions(context, run),
         await load_children(context, run),
@@ -160,27 +171,17 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
         pending,
     ]
     if outcome is None:
-        actions = [f"{path}/{'resume' if is_paused else 'pause'}", f"{path}/cancel"]
+        actions.insert(0, f"{path}/{'resume' if is_paused else 'pause'}")
     else:
         blocks.append(_explain_gaps(run, outcome) if run.is_scan else None)
         if run.kind == names.IMPORT_KIND:
             reasons = (await get_import(access.conn, access.workspace_id, run_id)).reasons
             columns = [Column("Reason", lambda row: row[0]), Column("Records", lambda row: row[1], "xs")]
             blocks.insert(0, Table(list(reasons.items()), columns, title="Not imported", wrap=True))
-        actions = [f"/report?run={run_id}"] if run.is_scan else []
-        is_continued = (
-            run.successor_id or run.next_id or run.parent_id
-        )  # A parent's rerun resumes its children.
-        is_owing = run.owed_undos != run.held_undos or await has_owing_child(context, run)
-        if not (is_continued or run.thinned_at or is_owing):
-            actions += [] if run.held_undos else [f"{path}/rerun"]
-            has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
-            if run.status is RunStatus.FAILED or has_failed_task:
-                actions.append(f"{path}/rerun-failed")
+        if run.is_scan:
+            actions.insert(0, f"/report?run={run_id}")
     if run.holds_key:
         actions.append(f"{path}/give-up")
-    if await _can_move(context, run):
-        actions.append(f"{path}/rerun-current")
     blocks.append(steps if run.is_scan else None)  # What a scan has missed matters more.
     if run.input and not (run.is_scan or run.targets_total or any(find_references(run.input))):
         actions.append(f"{path}/edit")
@@ -193,6 +194,43 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
         if found := Counter(seen[run_id]) + exposures:
             badges.append(SeverityCounts(found, f"/findings?run={run_id}&status=any"))
     return View(run.name, blocks, badges=badges, actions=actions, tabs=run_tabs(run_id, is_scan=run.is_scan))
+
+
+async def _list_actions(context: Context, run: RunDetail) -> tuple[list[str], list[str]]:
+    """Return the ways to cancel or rerun a run that the engine would accept, and why it refuses others."""
+    if not context.can(Permission.RUNS_WRITE):
+        return [], []
+    args = context.access.conn, context.access.workspace_id, run.id
+    actions = []
+    refusals = []
+
+    async def offer(verb: str, check: Awaitable[object] | None, *, explains: bool = True) -> None:
+        try:
+            if check:
+                await check
+        except Refused as error:
+            if explains and error.code not in _EVIDENT_REFUSALS:
+                refusals.append(error.detail)
+        else:
+            actions.append(f"/runs/{run.id}/{verb}")
+
+    if not run.closed_at:
+        is_cheap = not run.is_scan and run.jobs.get(JobStatus.IN_PROGRESS, 0) <= _MAX_CHECKED_JOBS
+        await offer("cancel", action_plans.plan_cancel(*args) if is_cheap else None)
+    elif not (run.redone_by or run.owed_undos != run.held_undos):
+        request = RerunRequest(
+            pivots=[step.step_id for step in run.steps if step.is_pivot], is_confirmed=True
+        )
+        await offer("rerun", rerun.check_rerun(*args, request), explains=run.kind == names.IMPORT_KIND)
+        has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
+        if run.status is RunStatus.FAILED or has_failed_task:
+            await offer("rerun-failed", rerun.check_rerun(*args, replace(request, failed=True)))
+    if await _can_move(context, run):
+        # A rehearsal locks the run, which must not hold up one that is making progress.
+        move = RerunRun(current_release=True, confirmed=True)
+        is_idle = run.closed_at or is_blocked(run)
+        await offer("rerun-current", rest.preview_rerun(context.access, run.id, move) if is_idle else None)
+    return actions, list(dict.fromkeys(refusals))
 
 
 async def _warn_if_stranded(context: Context, run: RunDetail) -> Notice | None:
@@ -221,6 +259,7 @@ async def _can_move(context: Context, run: RunDetail) -> bool:
         not run.release
         or run.status is RunStatus.COMPLETED
         or run.successor_id
+        or run.redone_by
         or run.parent_id
         or run.thinned_at
     ):
@@ -350,6 +389,7 @@ def _describe_run(context: Context, run: RunDetail, bars: Mapping[str, TimeBar])
         "Scheduled for": run.scheduled_at,
         "Rerun of": id_link("/runs", run.rerun_of),
         "Rerun as": id_link("/runs", run.successor_id),
+        "Redone by": id_link("/runs", run.redone_by),
         "ID": Mono(run.id),
     }
     if run.compacted_jobs:
@@ -378,47 +418,24 @@ async def _explain_waiting(context: Context, run: RunDetail) -> tuple[Notice, Ta
     return Notice(diagnosis.workflow_problem, "warn"), table
 
 
-def _describe_cancellation(run: RunDetail, plan: CancelPlan) -> str:
-    """Say what cancelling would do now. The request itself decides again."""
-    if plan.pivot:
-        return (
-            f"It is too late to cancel “{run.name}”, because its pivot {plan.pivot} has taken effect. "
-            "To stop it anyway, select an open step and cancel that."
-        )
-    if plan.action is CancelAction.DEFER:
-        text = (
-            f"Cancel “{run.name}”? Runlane first waits for the steps that have started: "
-            f"{', '.join(plan.finishing)}. If they succeed, it may be too late, and the run then goes on."
-        )
-    elif plan.action is CancelAction.REFUSE:
-        text = f"It is too late to cancel this run of “{run.name}”."
-    else:
-        unfinished = plural(_count_unfinished(run), "unfinished job")
-        if not run.is_scan:
-            unfinished = plural(sum(not step.closed_at for step in run.steps), "unfinished step")
-        text = f"Cancel “{run.name}” and its {unfinished}? This cannot be undone."
-        if plan.finishing:
-            text += f" These steps first finish what they have started: {', '.join(plan.finishing)}."
-    if plan.stops_chain:
-        text += " Cancelling keeps the workflow from repeating after this run."
-    if plan.clean_up:
-        text += f" The run ends after its clean-up steps: {', '.join(plan.clean_up)}. Select one to stop it."
-    return text
-
-
 @action("/runs/{run_id:uuid}/cancel", Permission.RUNS_WRITE, "Cancel run", "danger")
 async def cancel_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
-    text = _describe_cancellation(run, plan_cancellation(await read_stop_state(context.access.conn, run.id)))
+    unfinished = f" and its {plural(_count_unfinished(run), 'unfinished job')}" if run.is_scan else ""
+    text = f"Cancel “{run.name}”{unfinished}? This cannot be undone."
 
     async def submit(body: ReasonRequest) -> Done:
-        result = await rest.cancel_run(context.access, run_id, body)
+        result = await rest.cancel_run(
+            context.access, run_id, CancelRequest(reason=body.reason, shown=context.shown)
+        )
         message = "Run cancelled. It ends after its clean-up steps." if result.clean_up else "Run cancelled."
         if result.outcome is CancelOutcome.PENDING:
             message = "Cancellation requested. It may be too late if the running attempts succeed."
         return Done(f"{message} {result.continues or ''}".rstrip())
 
-    return Form(text, submit, count=_count_unfinished(run))
+    return Form(
+        text, submit, count=_count_unfinished(run), plan=partial(rest.preview_cancel, context.access, run_id)
+    )
 
 
 @action("/runs/{run_id:uuid}/pause", Permission.RUNS_WRITE, "Pause", "secondary")
@@ -451,8 +468,9 @@ async def give_up_run(context: Context, run_id: UUID) -> Form:
 
 
 async def _rerun(context: Context, run_id: UUID, body: RerunRun) -> Done:
-    rerun = await rest.rerun_run(context.access, run_id, RerunResponder(Response()), body)
-    return Done("Run started." if rerun.changed else "A rerun is in progress.", f"/runs/{rerun.run_id}")
+    body = body.model_copy(update={"shown": context.shown})
+    result = await rest.rerun_run(context.access, run_id, RerunResponder(Response()), body)
+    return Done("Run started." if result.changed else "A rerun is in progress.", f"/runs/{result.run_id}")
 
 
 @action("/runs/{run_id:uuid}/rerun", Permission.RUNS_WRITE, "Run again", "primary")
@@ -475,69 +493,96 @@ async def edit_input(context: Context, run_id: UUID) -> Form:
     definition = (await find_definition(*args, source)).definition
     inputs = fill_input_fields(list_input_fields(definition), run.input)
     version = "the current version of" if isinstance(source, str) else "the steps of"
-    text = (
-        f"Start a new run with {version} “{definition.name}”. Every step runs, and this run stays as it is."
-    )
+    text = f"Start a new run with {version} “{definition.name}”. Every step runs."
     if run.overrides:
         text += " The new run has none of its overrides."
     fields = [
         *([replace(INPUT, default=as_text(run.input), kind="code")] if inputs is None else ()),
         *([Field("key", default=run.key)] if run.key and not definition.key else ()),
+        *await _offer_correction(context, run),
+        *list_key_fields(definition, has_key=bool(run.key)),
         *([NO_REUSE] if definition.reuse else ()),
         *(scope_fields() if definition.needs_targets else ()),
         Field("priority", default=list(Priority)[run.priority]),
         *list_number_options(definition),
     ]
-    return replace(build_start_form(context, text, fields, inputs or (), source), button="Start run")
+    return replace(build_start_form(context, text, fields, inputs or (), source, run.id), button="Start run")
 
 
-async def _build_rerun_form(context: Context, run: RunDetail, text: str, choice: Field) -> Form:
-    """Add the confirmations that a rerun needs if the run has pivots, or its key has a newer run."""
-    fields = [choice]
+async def _offer_correction(context: Context, run: RunDetail) -> list[Field]:
+    try:
+        redone_runs.check_correctable(
+            await read_run(context.access.conn, context.access.workspace_id, run.id)
+        )
+    except Conflict:
+        return []
+    note = "This run then links to the new one, and bulk reruns skip it."
+    if run.owed_undos or run.unknown_pivots:
+        note += " It stays listed until you have settled its compensations and pivots."
+    is_likely = run.status is not RunStatus.COMPLETED
+    return [Field("is_correction", "The new run replaces this one", note, default=is_likely)]
+
+
+async def _build_rerun_form(context: Context, run: RunDetail, text: str, *choices: Field) -> Form:
+    """Add the plan, and the confirmations that a rerun needs if it has pivots or a newer run."""
+    fields = list(choices)
     if pivots := {step.step_id: step.step_id for step in run.steps if step.is_pivot}:
         fields.append(Field("pivots", "Repeat pivots", choices=pivots, is_advanced=True))
-    if newer := await find_newer_run(context.access.conn, context.access.workspace_id, run.id):
+    newer = await find_newer_run(context.access.conn, context.access.workspace_id, run.id)
+    if newer:
         text += (
             f" Its key has a newer run, which is {newer.status}. Check that it has not done the same work."
         )
-        fields.append(Field("confirmed", "Rerun it anyway"))
-    return Form(text, partial(_rerun, context, run.id), model=RerunRun, fields=[*fields, REASON])
+    elif run.redone_by:
+        text += " A newer run has already redone its work."
+    if newer or run.redone_by:
+        fields.append(Field("confirmed", "Rerun it anyway", ""))
+
+    async def plan() -> ActionPlan:
+        values = {field.name: context.values.get(field.name, [str(field.default or "")]) for field in fields}
+        body = parse(RerunRun, values | {"confirmed": ["true"]})
+        return await rest.preview_rerun(context.access, run.id, body)
+
+    return Form(
+        text,
+        partial(_rerun, context, run.id),
+        model=RerunRun,
+        fields=[*fields, REASON],
+        plan=plan,
+        can_replan=any(field.choices for field in fields),
+    )
 
 
 @action("/runs/{run_id:uuid}/rerun-failed", Permission.RUNS_WRITE, "Rerun from the failed step", "primary")
 async def rerun_failed_steps(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
-    graph = await load_steps(context.access.conn, run.id)
-    with raising_refused():
-        plan = plan_rerun(graph, failed=True, pivots=[step.step_id for step in graph if step.is_pivot])
-    repeated = plan.repeated.difference(() if plan.only_undoes else run.held_undos)
-    steps = ", ".join(step.step_id for step in run.steps if step.step_id in repeated)
-    text = f"Start a new run of “{run.name}” that repeats {steps}. Any other steps keep their outcomes."
+    text = f"Continue “{run.name}” from its failure."
     return await _build_rerun_form(context, run, text, Field("failed", kind="hidden", default="true"))
 
 
 @action("/runs/{run_id:uuid}/rerun-current", Permission.RUNS_WRITE, "Rerun on the current release", "minor")
 async def rerun_on_current_release(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
-    text = (
-        f"Continue “{run.name}” in a new run with the steps of the current release. Completed steps keep "
-        "their results and compensations, and approvals above the remaining steps are asked again."
-    )
+    text = f"Continue “{run.name}” in a new run with the steps of the current release."
     if not run.closed_at:
         text += " This run ends."
+    completed = {step.step_id: step.step_id for step in run.steps if step.status is StepStatus.COMPLETED}
     return await _build_rerun_form(
-        context, run, text, Field("current_release", kind="hidden", default="true")
+        context,
+        run,
+        text,
+        Field("current_release", kind="hidden", default="true"),
+        *([Field("from_step", choices=completed, is_advanced=True)] if completed else ()),
     )
 
 
 @action("/runs/{run_id:uuid}/steps/{step_id}/undo", Permission.RUNS_WRITE, "Run undo", "primary")
 async def run_undo(context: Context, run_id: UUID, step_id: str) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
+    request = validate(RerunRun, {"from_step": step_id})
 
     async def submit(body: ReasonRequest) -> Done:
-        return await _rerun(
-            context, run_id, validate(RerunRun, {"from_step": step_id, "reason": body.reason})
-        )
+        return await _rerun(context, run_id, request.model_copy(update={"reason": body.reason}))
 
     text = f"Run the undo {step_id} of “{run.name}”? Check first that its step has had an effect."
     if step_id not in run.owed_undos:
@@ -545,7 +590,5 @@ async def run_undo(context: Context, run_id: UUID, step_id: str) -> Form:
             f"Run the undo {step_id} of “{run.name}” for each unread signal? No run can read them afterwards."
         )
     if step_id in run.held_undos:
-        text = (
-            f"Compensate “{run.name}”, although it has passed a pivot? This runs {', '.join(run.owed_undos)}."
-        )
-    return Form(text, submit)
+        text = f"Compensate “{run.name}” instead of going on with it?"
+    return Form(text, submit, plan=partial(rest.preview_rerun, context.access, run_id, request))

@@ -3,32 +3,38 @@
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Annotated, Final, cast
+from uuid import UUID
 
 import pydantic
 from fastapi import Response
 
-from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fields, validate
+from api.console.forms import Done, Field, Form, blame, invalid_fields, parse, scope_fields, validate
 from api.console.pages.policies import load_network_field
 from api.console.routing import Context, action
 from api.console.run_inputs import RunInputField, build_input_model, check_decimals, read_input
 from api.dependencies import PageQuery
-from api.runs.routes import start_run
-from api.runs.schemas import NewRunRequest, RunOptions, StartQuery
+from api.runs.routes import preview_replace, start_run
+from api.runs.schemas import RunOptions, StartQuery, StartRequest
 from api.schemas import DefinitionRef, Name, NetworkRef, Printable, RunInput, ScopeParams
 from api.workers.routes import list_workers
 from runlane.core import keepalives
 from runlane.core.addresses import parse_address
+from runlane.core.errors import Conflict
 from runlane.core.hosts import format_endpoint
 from runlane.core.names import is_uuid
 from runlane.db import query
 from runlane.db.pagination import MAX_LIMIT
+from runlane.db.rehearsals import rehearse
 from runlane.inventory.targets import service as targets
 from runlane.registry.definitions.builtin import BUILTIN
+from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import find_definition, list_all_definitions
+from runlane.registry.runs.action_plans import PLAN_CHANGED, ActionPlan
 from runlane.scanning.catalog import PROGRAMS, TOOLS
 from runlane.scanning.tools import Category
 from runlane.work.triggers import select_workspaces
 from runlane.workspaces.api_keys import Permission
+from runlane_sdk._engine.key_waits import IfRunning
 
 SCAN_TYPES: Final = {
     "domain_discovery": "Standard: built-in checks, plus nmap, httpx and nuclei",
@@ -59,6 +65,8 @@ class ScanOptions(ScopeParams):
 class ScanForm(RunOptions, ScanOptions):
     input: pydantic.Json[RunInput] = pydantic.Field(default_factory=dict)
     no_reuse: bool = pydantic.Field(False, exclude=True)
+    if_running: IfRunning | None = pydantic.Field(None, exclude=True)
+    is_correction: bool = pydantic.Field(False, exclude=True)
     as_typed: bool = pydantic.Field(False, exclude=True)
 
 
@@ -70,6 +78,21 @@ NO_REUSE: Final = Field(
 INPUT: Final = Field(
     "input", help='For the run’s steps: a JSON object such as {"version": "1.4"}.', kind="textarea"
 )
+
+
+def list_key_fields(definition: Definition, *, has_key: bool = False) -> list[Field]:
+    """Return the choice of what a start does if its key is taken, unless the run has no key or reuses it."""
+    if definition.reuse or not (definition.key or has_key):
+        return []
+    choices = {"wait": "Begin after that run", "replace": "Cancel that run, and begin in its place"}
+    return [
+        Field(
+            "if_running",
+            "If an open run has the same key",
+            "Otherwise the start is refused.",
+            choices=choices,
+        )
+    ]
 
 
 async def describe_missing_programs(context: Context) -> str:
@@ -176,18 +199,36 @@ def build_start_form(
     fields: Sequence[Field],
     inputs: Sequence[RunInputField] = (),
     definition: str | Mapping[str, object] | None = None,
+    original_id: UUID | None = None,
 ) -> Form:
     """Build a form that starts a run. The `inputs` come before the other `fields`.
 
-    Without a `definition`, one of the `fields` must name it.
+    Without a `definition`, one of the `fields` must name it. `original_id` is the run that it may correct.
     """
 
-    async def submit(body: ScanForm) -> object:
+    async def build_request(body: ScanForm) -> StartRequest:
         first, *others = (*body.target, *body.host, *body.tag, *body.project) or ("",)
         name = f"{first[:150]} and {len(others)} more" if others else first[:200]
         values = await resolve_scan(context, body, inputs=inputs)
-        run = validate(NewRunRequest, values | {"name": name or None})
-        options = StartQuery(reuse=False if body.no_reuse else None)
+        links = {"corrects": original_id if body.is_correction else None, "shown": context.shown}
+        return validate(StartRequest, values | links | {"name": name or None})
+
+    async def plan() -> ActionPlan | None:
+        if context.value("if_running") != "replace":
+            return None
+        body = parse(model, {field.name: context.values.get(field.name, ()) for field in shown_fields})
+        async with rehearse(context.access.conn):  # The request creates the targets that it lacks.
+            return await preview_replace(context.access, await build_request(body))
+
+    async def submit(body: ScanForm) -> object:
+        run = await build_request(body)
+        if context.shown is None and (unseen := await plan()):
+            if unseen.run_ids:
+                raise Conflict(
+                    "Nothing has started yet. Check what will happen, and confirm.", code=PLAN_CHANGED
+                )
+            run = run.model_copy(update={"shown": unseen.shown})
+        options = StartQuery(reuse=False if body.no_reuse else None, if_running=body.if_running)
         started = await start_run(context.access, run, options, Response(), context.resources)
         if isinstance(started, Response):
             return started
@@ -199,7 +240,16 @@ def build_start_form(
     model = build_input_model(ScanForm, inputs)
     if definition:
         model = pydantic.create_model("StartForm", __base__=model, definition=(DefinitionRef, definition))
-    return Form(text, submit, model=model, fields=[*(each.describe() for each in inputs), *fields])
+    shown_fields = [*(each.describe() for each in inputs), *fields]
+    has_choice = any(field.name == "if_running" for field in fields)
+    return Form(
+        text,
+        submit,
+        model=model,
+        fields=shown_fields,
+        plan=plan if has_choice else None,
+        can_replan=has_choice,
+    )
 
 
 @action("/runs/new", Permission.RUNS_WRITE, "Scan", "primary")

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
+from functools import partial
 from textwrap import dedent
 from typing import Final, Literal
 from uuid import UUID
@@ -25,7 +26,7 @@ from api.console.components import (
     Text,
 )
 from api.console.formatting import clip, elapsed, plural, with_query
-from api.console.forms import Done, Field, Form, invalid_fields, validate
+from api.console.forms import Done, Field, Form, invalid_fields, parse, validate
 from api.console.graph_layout import describe_modifiers, get_description, get_step_status, link_step
 from api.console.pages.jobs import format_result
 from api.console.pages.large_values import list_large_values
@@ -36,8 +37,9 @@ from api.dependencies import Access
 from api.jobs.routes import list_jobs
 from api.jobs.schemas import JobQuery
 from api.runs import routes as rest
-from api.runs.schemas import RunDetail, SettleStep, StepCancelled, StepDetailQuery, StepRetried
+from api.runs.schemas import CancelRequest, RunDetail, SendValue, SettleStep, StepDetailQuery, StepRetried
 from api.schemas import ReasonRequest
+from runlane.core.errors import Refused
 from runlane.core.parsed_text import parse_json
 from runlane.db.connection import encode_json
 from runlane.db.crud import require_found
@@ -46,12 +48,15 @@ from runlane.registry.inspection.step_details import MAX_JOBS, StepJob, StepJobD
 from runlane.registry.inspection.timeline import load_timeline
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
+from runlane.registry.runs import children
+from runlane.registry.runs.action_plans import ActionPlan
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk._engine.child_signals import get_own_step
 from runlane_sdk._engine.step_graph import TASK_PREFIX, WORKFLOW_TOOLS, Condition, WorkflowTool
 from runlane_sdk._values.large_values import describe_references
 
 _MAX_RESULT_CHARS: Final = 120
+_UNEXPLAINED: Final = SettleStep.model_validate({"reason": "A preview"})
 
 
 async def load_time_bars(context: Context, run: RunDetail) -> dict[str, TimeBar]:
@@ -141,6 +146,8 @@ async def load_step(context: Context, run: RunDetail, step: Step) -> list[Block 
         step.copied_from and Link("Earlier run", link_step(step.copied_from, step.step_id).path),
     ]
     actions = _list_step_actions(context, run, step)
+    if await _list_receivers(context, run, step):
+        actions.append(f"{link_step(run.id, step.step_id).path}/signal")
     blocks: list[Block | None] = []
     if step.tool_id == WorkflowTool.APPROVAL:
         blocks += await _describe_approval(context, run, step.step_id)
@@ -179,7 +186,10 @@ def _list_step_actions(context: Context, run: RunDetail, step: Step) -> list[str
         verbs.append("retry")
     if run.closed_at and step.step_id in run.owed_undos:
         verbs += ["settle", "undo"]
-    if step.step_id in run.unknown_pivots:
+    is_correctable = (
+        step.is_pivot and step.task and step.settlement and not (run.successor_id or step.copied_from)
+    )
+    if step.step_id in run.unknown_pivots or is_correctable:
         verbs.append("record")
     path = link_step(run.id, step.step_id).path
     return [*list_unread_actions(run, step), *(f"{path}/{verb}" for verb in verbs)]
@@ -271,8 +281,6 @@ async def _confirm(
 
     async def submit(body: ReasonRequest) -> Done:
         result = await route(context.access, run_id, step_id, body)
-        if isinstance(result, StepCancelled) and result.continues:
-            return Done(f"{message} {result.continues}", f"/runs/{run_id}")
         if isinstance(result, StepRetried) and result.warning:
             return Done(result.warning, f"/runs/{run_id}")
         return Done(message, f"/runs/{run_id}")
@@ -349,8 +357,68 @@ async def retry_step(context: Context, run_id: UUID, step_id: str) -> Form:
 
 @action("/runs/{run_id:uuid}/steps/{step_id}/cancel", Permission.RUNS_WRITE, "Cancel step", "danger")
 async def cancel_step(context: Context, run_id: UUID, step_id: str) -> Form:
-    texts = "Cancel", "The steps that need it are skipped. This cannot be undone.", "Step cancelled."
-    return await _confirm(context, run_id, step_id, rest.cancel_step, texts)
+    run, _ = await _get_step(context, run_id, step_id)
+
+    async def submit(body: ReasonRequest) -> Done:
+        request = CancelRequest(reason=body.reason, shown=context.shown)
+        result = await rest.cancel_step(context.access, run_id, step_id, request)
+        return Done(f"Step cancelled. {result.continues or ''}".rstrip(), f"/runs/{run_id}")
+
+    text = f"Cancel the step {step_id} of “{run.name}”? This cannot be undone."
+    return Form(text, submit, plan=partial(rest.preview_cancel_step, context.access, run_id, step_id))
+
+
+class _Signal(BaseModel):
+    step: str
+    value: str
+    key: str | None = None
+
+
+async def _list_receivers(context: Context, run: RunDetail, step: Step) -> list[str]:
+    """Return the `receive` steps of the one child that a step has, or will have."""
+    if not step.workflow or step.for_each or run.closed_at or (step.closed_at and not run.chain_id):
+        return []
+    where = context.access.conn, context.access.workspace_id, step.workflow, run.release
+    try:
+        steps = (await children.find_workflow(*where)).definition.steps
+    except Refused:  # The step will fail, and say why.
+        return []
+    return [each.step_id for each in steps if each.tool_id == WorkflowTool.RECEIVE]
+
+
+@action("/runs/{run_id:uuid}/steps/{step_id}/signal", Permission.RUNS_WRITE, "Send signal to child")
+async def signal_child(context: Context, run_id: UUID, step_id: str) -> Form:
+    run, step = await _get_step(context, run_id, step_id)
+    receivers = await _list_receivers(context, run, step)
+
+    async def submit(body: _Signal) -> Done:
+        request = {"value": _parse_value("value", body.value), "key": body.key, "child": step_id}
+        sent = await rest.send_value(context.access, run_id, body.step, validate(SendValue, request))
+        return Done("Signal sent." if sent.changed else "This signal had already been sent.")
+
+    fields = [
+        Field(
+            "step",
+            "Step of the child",
+            choices={name: name for name in receivers},
+            default=receivers[0] if len(receivers) == 1 else None,
+        ),
+        Field("value", help="As JSON. Put a text in double quotes.", kind="textarea"),
+        Field("key", "Message key", "A message with the same key counts once. A loop requires a key."),
+    ]
+    text = (
+        f"Send a signal to the child that the step {step_id} runs. It is kept until that child has started."
+    )
+    return Form(text, submit, model=_Signal, fields=fields, button="Send signal")
+
+
+def _parse_value(field_name: str, text: str) -> object:
+    try:
+        return parse_json(text)
+    except ValueError as error:
+        raise invalid_fields(
+            {field_name: f"This is not JSON: {error}. Put a text in double quotes."}
+        ) from None
 
 
 @action("/runs/{run_id:uuid}/steps/{step_id}/settle", Permission.WORK_ITEMS_WRITE, "Settle")
@@ -362,9 +430,9 @@ async def settle_undo(context: Context, run_id: UUID, step_id: str) -> Form:
         return Done("Undo settled.", f"/runs/{run_id}")
 
     text = f"Settle the undo {step_id} without running it? Its step then counts as undone."
-    return Form(
-        text, submit, model=SettleStep, fields=[Field("reason", help="Why nothing is left to take back.")]
-    )
+    fields = [Field("reason", help="Why nothing is left to take back.")]
+    plan = partial(rest.preview_settle, context.access, run_id, step_id, _UNEXPLAINED)
+    return Form(text, submit, model=SettleStep, fields=fields, plan=plan)
 
 
 @action("/runs/{run_id:uuid}/steps/{step_id}/discard", Permission.WORK_ITEMS_WRITE, "Discard unread signals")
@@ -376,7 +444,9 @@ async def discard_unread(context: Context, run_id: UUID, step_id: str) -> Form:
         return Done("Unread signals discarded.", f"/runs/{run_id}")
 
     text = f"Discard the signals for {step_id} that no run has read? They will not be compensated."
-    return Form(text, submit, model=SettleStep, fields=[Field("reason", help="Why nobody needs them.")])
+    fields = [Field("reason", help="Why nobody needs them.")]
+    plan = partial(rest.preview_settle, context.access, run_id, step_id, _UNEXPLAINED)
+    return Form(text, submit, model=SettleStep, fields=fields, plan=plan)
 
 
 class _RecordedOutcome(BaseModel):
@@ -390,18 +460,24 @@ class _RecordedOutcome(BaseModel):
     "/runs/{run_id:uuid}/steps/{step_id}/record", Permission.WORK_ITEMS_WRITE, "Record outcome", "primary"
 )
 async def record_outcome(context: Context, run_id: UUID, step_id: str) -> Form:
-    _, step = await _get_step(context, run_id, step_id)
+    run, step = await _get_step(context, run_id, step_id)
+
+    def build_request(body: _RecordedOutcome) -> SettleStep:
+        request = {
+            "took_effect": body.outcome == "took_effect",
+            "result": _parse_value("result", body.result),
+        }
+        return validate(SettleStep, request | {"job": body.job, "reason": body.reason})
+
+    async def plan() -> ActionPlan | None:
+        if not context.value("outcome"):
+            return None
+        values = {field.name: context.values.get(field.name, ()) for field in fields}
+        body = parse(_RecordedOutcome, values | {"reason": [_UNEXPLAINED.reason]})
+        return await rest.preview_settle(context.access, run_id, step_id, build_request(body))
 
     async def submit(body: _RecordedOutcome) -> Done:
-        try:
-            result = parse_json(body.result)
-        except ValueError as error:
-            raise invalid_fields(
-                {"result": f"This is not JSON: {error}. Put a text in double quotes."}
-            ) from None
-        request = {"took_effect": body.outcome == "took_effect", "result": result}
-        settlement = validate(SettleStep, request | {"job": body.job, "reason": body.reason})
-        await rest.settle_step(context.access, run_id, step_id, settlement)
+        await rest.settle_step(context.access, run_id, step_id, build_request(body))
         return Done("Outcome recorded. You can now rerun from the failed step.", f"/runs/{run_id}")
 
     fields = [
@@ -415,4 +491,6 @@ async def record_outcome(context: Context, run_id: UUID, step_id: str) -> Form:
         Field("reason", help="What you have found, and where."),
     ]
     text = f"The pivot {step_id} may have taken effect. Ask the service that it calls, and record the answer."
-    return Form(text, submit, model=_RecordedOutcome, fields=fields)
+    if step.settlement and step_id not in run.unknown_pivots:
+        text = f"Correct the record of the pivot {step_id}, which was made by {step.settlement}"
+    return Form(text, submit, model=_RecordedOutcome, fields=fields, plan=plan, can_replan=True)

@@ -32,7 +32,13 @@ from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fi
 from api.console.pages.failures import list_causes
 from api.console.pages.releases import load_release_blocks
 from api.console.pages.run_list import load_recent_chart, load_run_columns
-from api.console.pages.scan_form import INPUT, SCAN_TYPES, build_start_form, describe_missing_programs
+from api.console.pages.scan_form import (
+    INPUT,
+    SCAN_TYPES,
+    build_start_form,
+    describe_missing_programs,
+    list_key_fields,
+)
 from api.console.routing import Context, action, page
 from api.console.run_inputs import list_input_fields, list_number_options
 from api.console.workflow_graph import lay_out_workflow
@@ -328,6 +334,7 @@ async def start_definition(context: Context, definition_id: UUID) -> Form:
         Field("definition", kind="hidden", default=saved.name),
         *(scope_fields() if definition.needs_targets else ()),
         *([INPUT] if inputs is None else ()),
+        *list_key_fields(definition),
         Field("priority"),
         *list_number_options(definition),
     ]

@@ -83,6 +83,7 @@ class Delivery:
     duration_ms: int | None
     created_at: datetime
     ended_at: datetime | None
+    successor_id: UUID | None = described("The latest redelivery of its event, unless this is that one.")
 
 
 @read_model
@@ -128,11 +129,19 @@ class ReplayedDeliveries:
     has_more: bool = described("True if more deliveries matched than one call can enqueue.")
 
 
-_DELIVERY_COLUMNS: Final = query.columns(deliveries, Delivery)
-_COLUMN_NAMES: Final = ", ".join(column.name for column in _DELIVERY_COLUMNS)
+_later: Final = deliveries.alias("later").c
+_SUCCESSOR: Final = (
+    select(_later.id)
+    .where(_later.integration_id == deliveries.c.integration_id, _later.event_id == deliveries.c.event_id)
+    .where(_later.replay > deliveries.c.replay)
+    .order_by(_later.replay.desc())
+    .limit(1)
+    .scalar_subquery()
+)
+_DELIVERY_COLUMNS: Final = query.columns(deliveries, Delivery, successor_id=_SUCCESSOR)
 
 # The lock on the integration's row keeps replay numbers unique.
-_COPY_FOR_REPLAY: Final = f"""
+_COPY_FOR_REPLAY: Final = """
 INSERT INTO deliveries
   (workspace_id, integration_id, event_id, replay, type, severity, subject, sequence, body, digest, events,
    entries, ticket)
@@ -142,7 +151,7 @@ SELECT d.workspace_id, d.integration_id, d.event_id,
   d.type, d.severity, d.subject, d.sequence, d.body, d.digest, d.events, d.entries, d.ticket
 FROM deliveries d WHERE d.id = ANY($1::uuid[])
 ORDER BY d.sequence, d.id
-RETURNING {_COLUMN_NAMES}
+RETURNING *, NULL::uuid AS successor_id
 """
 
 # The latest delivery of each event, unless it is still pending. Index: `deliveries_list`.
@@ -327,7 +336,10 @@ async def enqueue_test_delivery(conn: Connection, ref: IntegrationRef) -> Delive
         names.integration_subject(integration.id),
         {"name": integration.name, "kind": integration.kind},
     )
-    return query.to_row(await insert_message(conn, ref, TEST_EVENT, subject, data, sequence=0), Delivery)
+    message = await insert_message(conn, ref, TEST_EVENT, subject, data, sequence=0)
+    return await query.fetch_one(
+        conn, select(*_DELIVERY_COLUMNS).filter_by(id=message["id"], **asdict(ref)), Delivery
+    )
 
 
 async def _lock_active(conn: Connection, ref: IntegrationRef) -> IntegrationRow:

@@ -51,6 +51,7 @@ from runlane.cli.output import (
     print_result,
     print_rows,
 )
+from runlane.cli.plans import DryRun, add_shown, confirm_plan
 from runlane.cli.reports import CHANGE_COLUMNS, describe_results, describe_summary, list_causes
 from runlane.cli.run_selection import (
     OneRun,
@@ -139,6 +140,10 @@ def start(
             help="If an unfinished run has this key, begin after it, or cancel it and begin in its place.",
         ),
     ] = None,
+    corrects: Annotated[
+        str | None,
+        typer.Option("--corrects", metavar="RUN", help="An ended run whose place the new one takes."),
+    ] = None,
     timeout: RunTimeout = None,
     scheduled_at: Annotated[
         str | None,
@@ -149,6 +154,10 @@ def start(
     changed: Changed = None,
     max_age: MaxAge = None,
     follow: Annotated[bool, typer.Option("--watch", help="Watch the run until it finishes.")] = False,
+    yes: Yes = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="With --if-running replace, only show what would happen.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Start a workflow or a scan.
@@ -156,6 +165,8 @@ def start(
     For a workflow, pass its name and any --input values. For a scan, select the hosts with --target, --host,
     --tag or --project.
     """
+    if dry_run and if_running != "replace":
+        raise CommandError("--dry-run needs --if-running replace.", ExitCode.USAGE)
     with open_client() as client:
         if values and definition == DEFAULT_DEFINITION and _is_definition(client, values[0]):
             definition, *values = values
@@ -168,9 +179,18 @@ def start(
             body["name"] = name
         if scheduled_at:
             body["scheduled_at"] = scheduled_at
+        if corrects:
+            body["corrects"] = client.resolve(PATH, corrects)
         choices = {"reuse": None if reuse is None else str(reuse).lower(), "if_running": if_running}
         path = f"{PATH}?{urlencode({name: each for name, each in choices.items() if each})}".rstrip("?")
-        started = client.post(path, body, idempotent=True)
+        started = confirm_plan(
+            lambda: client.post(f"{PATH}/replace/preview", body),
+            lambda plan: client.post(path, add_shown(body, plan), idempotent=True),
+            "Start the run?",
+            yes=yes or if_running != "replace",
+            dry_run=dry_run,
+            as_json=as_json,
+        )
     run_id = str(started["run_id"])
     is_reused = started.get("is_reused")
     if warning := started.get("warning"):
@@ -292,6 +312,8 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
         )
     if found["successor_id"]:
         fields.append(("RERUN AS", found["successor_id"]))
+    if found.get("redone_by"):
+        fields.append(("REDONE BY", found["redone_by"]))
     fields += [(name.upper(), found[name]) for name in ("key", "timeout_s", "scheduled_at") if found[name]]
     fields += [
         (name.upper(), format_value(found["id"], found[name]))
@@ -461,10 +483,13 @@ def cancel(
     ] = False,
     reason: Reason = None,
     yes: Yes = False,
+    dry_run: DryRun = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Cancel a run, or all unfinished runs that match the filters. This cannot be undone."""
     require_run_or_filters(run, filters)
+    if dry_run and (give_up or run is None):
+        raise CommandError("--dry-run needs a run ID, and does not go with --give-up.", ExitCode.USAGE)
     if give_up:
         _give_up(run, reason, as_json=as_json)
         return
@@ -472,7 +497,15 @@ def cancel(
         apply_to_matches("cancel", filters, reason, yes=yes, as_json=as_json)
         return
     with open_client() as client:
-        result = client.post(f"{PATH}/{client.resolve(PATH, run)}/cancel", {"reason": reason})
+        path = f"{PATH}/{client.resolve(PATH, run)}/cancel"
+        result = confirm_plan(
+            lambda: client.post(f"{path}/preview", {}),
+            lambda plan: client.post(path, add_shown({"reason": reason}, plan)),
+            "Cancel the run?",
+            yes=yes,
+            dry_run=dry_run,
+            as_json=as_json,
+        )
     text = f"Cancelled run {result['run_id']}."
     if result["outcome"] == "pending":
         text = (
@@ -546,6 +579,7 @@ def rerun(
     ] = False,
     reason: Reason = None,
     yes: Yes = False,
+    dry_run: DryRun = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Run a finished workflow or scan again, from the start or from a step.
@@ -558,6 +592,8 @@ def rerun(
     """
     require_run_or_filters(run, filters)
     if run is None:
+        if dry_run:
+            raise CommandError("--dry-run needs a run ID.", ExitCode.USAGE)
         if current_release:
             raise CommandError(
                 "--current-release needs a run ID.", ExitCode.USAGE, hint="runlane workflow check"
@@ -571,14 +607,26 @@ def rerun(
         path = f"{PATH}/{client.resolve(PATH, run)}/rerun"
         body: Json = {"from_step": from_step, "failed": failed, "pivots": pivots or [], "reason": reason}
         body["current_release"] = current_release
+
+        def submit(*, is_confirmed: bool) -> Json:
+            request = body | {"confirmed": is_confirmed}
+            return confirm_plan(
+                lambda: client.post(f"{path}/preview", request),
+                lambda plan: client.post(path, add_shown(request, plan), idempotent=True),
+                "Rerun it?",
+                yes=yes,
+                dry_run=dry_run,
+                as_json=as_json,
+            )
+
         try:
-            result = client.post(path, body | {"confirmed": yes}, idempotent=True)
+            result = submit(is_confirmed=yes)
         except CommandError as error:
-            if error.cause.code != "run.has_newer" or not sys.stdin.isatty():
+            if error.cause.code != "run.has_newer" or dry_run or not sys.stdin.isatty():
                 raise
             note(error.message)
             typer.confirm("Rerun it anyway?", abort=True, err=True)
-            result = client.post(path, body | {"confirmed": True}, idempotent=True)
+            result = submit(is_confirmed=True)
     print_created(result, result["run_id"], "Next: runlane run watch @last", as_json=as_json)
 
 
@@ -738,6 +786,8 @@ def settle_step(
     job: Annotated[
         str | None, typer.Option("--job", help="In a fan-out step, the job whose outcome you are recording.")
     ] = None,
+    yes: Yes = False,
+    dry_run: DryRun = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Resolve a pending compensation manually, or record whether an irreversible step took effect.
@@ -749,7 +799,15 @@ def settle_step(
     body = {"reason": reason, "took_effect": took_effect, "result": _parse_json(value)}
     with open_client() as client:
         body["job"] = job and client.resolve("/v1/jobs", job)
-        result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/settle", body)
+        path = f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/settle"
+        result = confirm_plan(
+            lambda: client.post(f"{path}/preview", body),
+            lambda _: client.post(path, body),
+            "Settle the step?",
+            yes=yes,
+            dry_run=dry_run,
+            as_json=as_json,
+        )
     done = "Settled step" if took_effect is None else "Recorded the outcome of step"
     text = f"{done} {step} of run {result['run_id']}."
     if unknown := get_field(result, "unknown_pivots", list[str]):
@@ -763,14 +821,28 @@ def settle_step(
 
 
 @step_app.command("cancel")
-def cancel_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFlag = False) -> None:
+def cancel_step(
+    run: RunId,
+    step: StepId,
+    reason: Reason = None,
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    as_json: JsonFlag = False,
+) -> None:
     """Cancel one step of a run and its unfinished jobs. This cannot be undone.
 
     Steps that depend on the cancelled step are skipped.
     """
     with open_client() as client:
         path = f"/v1/runs/{client.resolve('/v1/runs', run)}/steps/{step}/cancel"
-        result = client.post(path, {"reason": reason})
+        result = confirm_plan(
+            lambda: client.post(f"{path}/preview", {}),
+            lambda plan: client.post(path, add_shown({"reason": reason}, plan)),
+            "Cancel the step?",
+            yes=yes,
+            dry_run=dry_run,
+            as_json=as_json,
+        )
     text = f"Cancelled step {result['step_id']} of run {result['run_id']}."
     if result["status"] == "running":
         text += " Its running attempts finish first. Stop one with `runlane job cancel`."

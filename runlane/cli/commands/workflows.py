@@ -35,6 +35,8 @@ from runlane.cli.output import (
     print_result,
     print_rows,
 )
+from runlane.cli.plans import DryRun, confirm_plan
+from runlane.cli.run_selection import Yes
 from runlane.core.errors import RunlaneError
 
 app = typer.Typer(no_args_is_help=True, help="List, inspect and save workflows, and roll back releases.")
@@ -326,8 +328,8 @@ def _print_check(found: dict[str, Any], subject: str) -> None:
         if unlisted := found["total"] - len(found["stranded"]):
             print(f"… and {unlisted:,} more.")
         note(
-            "Change the code, add a conversion, keep the workers of those releases, or move a run with "
-            "`runlane run rerun RUN --current-release`."
+            "Change the code, add a conversion, keep the workers of those releases, or see whether a run can "
+            "move with `runlane run rerun RUN --current-release --dry-run`."
         )
     if found["unchecked"]:
         note(f"warning: Not checked, because other modules declare them: {', '.join(found['unchecked'])}.")
@@ -352,13 +354,26 @@ def roll_back(
         ),
     ] = False,
     reason: Reason = None,
+    yes: Yes = False,
+    dry_run: DryRun = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Roll back an application, so that new runs, triggers and schedules use another release."""
     path = "/v1/platform/releases/rollback" if is_platform else "/v1/releases/rollback"
-    body = {"application": application, "to": to, "reason": reason}
+    body = {"application": application, "reason": reason}
     with open_client() as client:
-        result = client.request("POST", path, json=body, timeout=CHECK_TIMEOUT_S)
+
+        def post(url: str, release: object) -> Json:
+            return client.request("POST", url, json=body | {"to": release}, timeout=CHECK_TIMEOUT_S)
+
+        result = confirm_plan(
+            lambda: post(f"{path}/preview", to),
+            lambda plan: post(path, plan["release"] if plan else to),
+            "Roll back?",
+            yes=yes,
+            dry_run=dry_run,
+            as_json=as_json,
+        )
     message = f"New runs use {result['release']}. Make sure that it has workers, because work waits for them."
     print_result(result, message, as_json=as_json)
     if not as_json:

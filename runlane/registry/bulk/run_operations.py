@@ -220,7 +220,8 @@ async def _select_matches(
     matches = matches.where(query.any_of(run.status, action.select_statuses(filters)))
     if action is RunAction.CANCEL or filters.ids:  # A run that was picked by hand is reported as skipped.
         return matches
-    matches = matches.where(run.successor_id.is_(None) | (func.cardinality(run.owed_undos) > 0))
+    is_last = run.successor_id.is_(None) & run.redone_by.is_(None)
+    matches = matches.where(is_last | (func.cardinality(run.owed_undos) > 0))
     if action is RunAction.RERUN_FAILED and filters.lists_children:
         return _replace_children(matches)
     return matches
@@ -236,7 +237,9 @@ def _replace_children(matches: Statement) -> Statement:
     has_due_undo = ~run.owed_undos.contained_by(run.held_undos)
     line = matches.add_columns(case((has_due_undo, null()), else_=run.parent_id).label("parent_id"))
     steps = line.cte("line", recursive=True, nesting=True)
-    is_resumable = (parent.status == RunStatus.FAILED) & parent.successor_id.is_(None)
+    is_resumable = (
+        (parent.status == RunStatus.FAILED) & parent.successor_id.is_(None) & parent.redone_by.is_(None)
+    )
 
     def select_parent(child: CTE) -> Statement:
         found = select(parent.workspace_id, parent.id, parent.parent_id)

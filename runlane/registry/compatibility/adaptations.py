@@ -120,6 +120,5 @@ def _describe_refusal(release: str, own: str | None, misfit: Misfit) -> str:
     worker = f"a worker of {own}" if own and own != release else "a worker with the code that wrote this data"
     return (
         f"The release {release} cannot run this step. {misfit} Deploy code that can read or convert the "
-        f"value, start {worker}, or use `runlane run rerun --current-release`, with `--from` to repeat a "
-        "step whose result does not fit."
+        f"value, or start {worker}."
     )

@@ -48,7 +48,7 @@ from runlane.registry.inspection.waits import Wait, waits_for
 from runlane.registry.jobs.elements import element_sql
 from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
 from runlane.registry.lifecycle.blocked_reasons import BlockedReason, join_reasons_sql
-from runlane.registry.lifecycle.guards import IN_PROGRESS, is_rerun
+from runlane.registry.lifecycle.guards import IN_PROGRESS, is_rerun, successor_job_sql
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
 from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
@@ -136,6 +136,7 @@ class Job:
     free_attempts: int = described("Attempts exempt from the retry limit, as after a worker crash.")
     reason: str | None
     retry_of: UUID | None
+    successor_id: UUID | None = described("The latest job that retries this one.")
     worker_id: UUID | None
     created_at: datetime
     due_at: datetime
@@ -163,6 +164,7 @@ _JOB_COLUMNS: Final = query.columns(
     port=jobs.c.spec["port"].as_integer(),
     element=jobs.c.spec["position"].as_integer(),
     element_value=literal_column(element_sql("jobs")),
+    successor_id=case((jobs.c.completed_at.is_not(None), literal_column(successor_job_sql("jobs")))),
 )
 
 
@@ -353,6 +355,7 @@ class Run:
     priority: int
     rerun_of: UUID | None
     successor_id: UUID | None = described("The one rerun that continues this run.")
+    redone_by: UUID | None = described("The run that corrects it, or that retries its last failed job.")
     parent_id: UUID | None = described("For a child workflow, the run that started it.")
     chain_id: UUID | None = described("If its workflow repeats, the first run of its chain.")
     iteration: int = described("Its number within the chain, from 1.")
@@ -600,7 +603,8 @@ def _match_state(filters: RunFilter) -> Iterator[query.Condition]:
         yield (runs.chain_id == any_(queues)) | (runs.id == any_(queues))
         yield runs.closed_at.is_not(None) & runs.next_id.is_(None) & runs.successor_id.is_(None)
     if filters.was_rerun is not None:
-        yield runs.successor_id.is_not(None) if filters.was_rerun else runs.successor_id.is_(None)
+        is_redone = runs.successor_id.is_not(None) | runs.redone_by.is_not(None)
+        yield is_redone if filters.was_rerun else runs.successor_id.is_(None) & runs.redone_by.is_(None)
     if filters.waits_for:
         yield waits_for(filters.waits_for)
 

@@ -55,8 +55,8 @@ SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.sett
   s.opened_at, s.received IS NOT NULL AS has_value, t.toolset <> '{WORKFLOW_TOOLSET}' AS is_scan,
   CASE s.tool_id WHEN '{WorkflowTool.APPROVAL}' THEN s.config ->> 'message' END AS question,
   h.status AS run_status, h.owed_undos, h.failure, h.successor_id, h.blocked_reasons,
-  h.held_undos, h.unknown_pivots, h.stop_request ->> 'outcome' AS cancellation, h.next_id, s.unless,
-  (h.stop_request -> 'stops_chain' = 'true') IS TRUE AS is_chain_cancelled,
+  h.redone_by, h.held_undos, h.unknown_pivots, h.stop_request ->> 'outcome' AS cancellation, h.next_id,
+  s.unless, (h.stop_request -> 'stops_chain' = 'true') IS TRUE AS is_chain_cancelled,
   CASE WHEN h.closed_at IS NOT NULL AND (h.chain_id IS NOT NULL OR s.tool_id = '{WorkflowTool.CHILD}')
       AND h.next_id IS NULL AND h.successor_id IS NULL
     THEN (SELECT count(*) FROM sent_values
@@ -166,6 +166,7 @@ async def load_run_states(
             row["owed_undos"],
             row["failure"],
             has_successor=row["successor_id"] is not None,
+            is_redone=row["redone_by"] is not None,
             held_undos=row["held_undos"],
             unknown_pivots=row["unknown_pivots"],
             cancellation=row["cancellation"],

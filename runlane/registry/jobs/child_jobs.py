@@ -201,9 +201,15 @@ async def copy_outcomes(
     return result
 
 
+async def read_effects(conn: Connection, child_id: UUID) -> Record:
+    """Return a child's row, with `has_effect` and `has_passed_pivot` for its whole chain so far."""
+    (child,) = await conn.fetch(_CHILD, child_id)
+    return child
+
+
 async def take_outcome(conn: Connection, run_id: UUID, step_id: str, child_id: UUID) -> ChildOutcome | None:
     """Like `load_outcome`, and make the parent's step a pivot if the child has passed one."""
-    (child,) = await conn.fetch(_CHILD, child_id)
+    child = await read_effects(conn, child_id)
     if child["has_passed_pivot"]:
         await conn.execute(_MARK_PIVOT, run_id, step_id)
     return await _describe_failure(conn, child)
@@ -211,8 +217,7 @@ async def take_outcome(conn: Connection, run_id: UUID, step_id: str, child_id: U
 
 async def load_outcome(conn: Connection, child_id: UUID) -> ChildOutcome | None:
     """Describe the last run of an ended child, or return None if it has completed."""
-    (child,) = await conn.fetch(_CHILD, child_id)
-    return await _describe_failure(conn, child)
+    return await _describe_failure(conn, await read_effects(conn, child_id))
 
 
 async def copy_result(

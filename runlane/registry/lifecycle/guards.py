@@ -37,6 +37,16 @@ def step_allows_sql(verb: StepVerb) -> str:
     return f"run_steps.status IN ({source_statuses_sql(STEPS, verb)})"
 
 
+def successor_job_sql(alias: str) -> str:
+    """Return a SQL expression for the ID of the latest job that retries this one, in its run or a new one."""
+    return f"""(
+  SELECT later.id FROM unnest(
+      ARRAY(SELECT id FROM job_histories WHERE rerun_of = {alias}.run_id) || {alias}.run_id) AS runs (id),
+    LATERAL (SELECT id FROM jobs copy WHERE copy.run_id = runs.id AND copy.step_id = {alias}.step_id
+               AND copy.subject_id = {alias}.subject_id AND copy.retry_of = {alias}.id {AS_LOOKUP}) later
+  ORDER BY later.id DESC LIMIT 1)"""  # noqa: S608
+
+
 def is_rerun(alias: str) -> str:
     """Return a SQL condition that is true if the job aliased `alias` has been replaced by a rerun.
 

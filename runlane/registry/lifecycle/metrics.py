@@ -12,6 +12,7 @@ from prometheus_client.core import GaugeMetricFamily
 from runlane.core import names
 from runlane.core.outcomes import Outcome
 from runlane.db.connection import Connection
+from runlane.db.rehearsals import IS_REHEARSAL
 from runlane.db.tables import job_histories
 from runlane.registry.lifecycle.blocked_reasons import OBSTACLES, has_reason_sql
 from runlane.registry.lifecycle.states import RUNS, JobStatus, RunStatus
@@ -70,11 +71,13 @@ def initialize_job_metrics() -> None:
 
 
 def record_run_end(status: RunStatus, duration: timedelta) -> None:
-    _RUN_SECONDS.labels(status).observe(duration.total_seconds())
+    if not IS_REHEARSAL.get():
+        _RUN_SECONDS.labels(status).observe(duration.total_seconds())
 
 
 def record_task_jobs(change: Literal["enqueued", "ended"], count: int) -> None:
-    _TASK_JOBS.labels(change).inc(count)
+    if not IS_REHEARSAL.get():
+        _TASK_JOBS.labels(change).inc(count)
 
 
 def record_attempts(category: str, outcome: Outcome, durations: Sequence[timedelta | None]) -> None:

@@ -168,6 +168,7 @@ class RunState:
     owed_undos: Sequence[str] = ()
     failure: str | None = None
     has_successor: bool = False
+    is_redone: bool = False
     is_thin: bool = False
     """Whether retention has deleted its steps."""
     held_undos: Sequence[str] = ()
@@ -186,6 +187,8 @@ class RunState:
 def describe_run(run: RunState) -> tuple[str | None, str]:
     """Return the step that needs attention most, and the run's sentence, which has that step's."""
     step_id, text = _describe_own_steps(run)
+    if run.is_redone:
+        text += " A newer run has redone its work."
     if (child := run.unsettled_child) and not child.is_owing:
         text += f" Child workflow {child.id} needs a decision, because of its irreversible step (pivot)."
     elif child:

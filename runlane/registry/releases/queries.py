@@ -26,11 +26,15 @@ class ReleaseSummary:
     open_runs: int = described("This workspace's runs that started with it and have not ended.")
     created_at: datetime
     is_needed: bool | None = described(
-        "For a replaced release with workers: whether they can run something that the current one cannot. "
-        "Null for any other."
+        "For a replaced release with workers: whether they can run something that the current one cannot, "
+        "or the current one has none. Null for any other."
     )
     needed_for: str | None = described("What its workers are needed for, in words.")
 
+
+_NO_CURRENT_WORKER: Final = (
+    "Its workers leave new runs to the current release. Start a worker of that, or roll back."
+)
 
 # Index: job_histories_open_by_workspace.
 _RELEASES: Final = f"""
@@ -100,13 +104,23 @@ async def list_releases(conn: Connection, workspace_id: UUID, *, is_complete: bo
             counts = (await check_release(conn, workspace_id, current.name, replaced)).needs
             for name in replaced:
                 unserved = await conn.fetchval(_UNSERVED, workspace_id, name, current.name)
-                needs[name] = _describe_need(counts[name], unserved)
+                texts = (
+                    _describe_need(counts[name], unserved),
+                    None if current.workers else _NO_CURRENT_WORKER,
+                )
+                needs[name] = " ".join(filter(None, texts)) or None
     return [
         replace(each, is_needed=bool(needs[each.name]), needed_for=needs[each.name])
         if each.name in needs
         else each
         for each in found
     ]
+
+
+async def has_workers(conn: Connection, workspace_id: UUID, name: str) -> bool:
+    """Return whether a release has an online worker. Needs the system role."""
+    found = await query.fetch_all(conn, _RELEASES, ReleaseSummary, workspace_id, True)
+    return any(each.name == name and each.workers for each in found)
 
 
 def _describe_need(stranded: int, unserved: str | None) -> str | None:

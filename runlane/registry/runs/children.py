@@ -193,6 +193,24 @@ async def _fail_job(conn: Connection, job_id: UUID, reason: str, text: str, earl
     await end_jobs(conn, [JobEnding(job_id, reason, text)])
 
 
+async def find_earlier_jobs(
+    conn: Connection, parent: LockedRun, step_id: str, identities: list[str]
+) -> dict[str, Record]:
+    """Return, by element, the jobs whose children a rerun keeps or resumes."""
+    rows = await conn.fetch(_EARLIER_JOBS, parent.id, step_id, [*parent.earlier_runs, parent.id], identities)
+    return {row["identity"]: row for row in rows}
+
+
+async def find_workflow(
+    conn: Connection, workspace_id: UUID, name: str, release: str | None
+) -> ResolvedDefinition:
+    """Return the version of a workflow that a child of this release gets."""
+    found = await find_in_release(conn, workspace_id, name, release) or await find_definition(
+        conn, workspace_id, name
+    )
+    return replace(found, definition=replace(found.definition, on=()))
+
+
 class _Starter:
     """Starts the children of one step."""
 
@@ -208,14 +226,10 @@ class _Starter:
         self._parent_input: PassedInput | None = None
 
     async def find_earlier_jobs(self, jobs: list[Record]) -> dict[str, Record]:
-        """Return, by element, the jobs whose children a rerun keeps or resumes."""
-        parent = self._parent
-        if not (parent.earlier_runs or any(job["generation"] for job in jobs)):
+        if not (self._parent.earlier_runs or any(job["generation"] for job in jobs)):
             return {}
-        runs = [*parent.earlier_runs, parent.id]
         identities = [job["identity"] for job in jobs]
-        rows = await self._conn.fetch(_EARLIER_JOBS, parent.id, self._step.step_id, runs, identities)
-        return {row["identity"]: row for row in rows}
+        return await find_earlier_jobs(self._conn, self._parent, self._step.step_id, identities)
 
     async def start(self, job: Record, earlier: Record | None) -> bool:
         """Give a job its child. Return False if it has ended or waits. Raise `Refused` if it must fail."""
@@ -274,7 +288,9 @@ class _Starter:
         )
         if earlier and (not latest or latest.id == earlier["last_id"]):
             target = None if earlier["parent_release"] == self._parent.release else found
-            return await rerun.resume_child(self._conn, self._parent, earlier["last_id"], links, target)
+            return await rerun.resume_child(
+                self._conn, self._parent, self._step.step_id, earlier["last_id"], links, target
+            )
         if latest and latest.decide() is KeyUse.REUSE:
             await child_keys.reuse_result(self._conn, self._parent, self._step.step_id, job["id"], latest.id)
             return None
@@ -357,6 +373,5 @@ class _Starter:
     async def _find_workflow(self, release: str | None) -> ResolvedDefinition:
         if release not in self._workflows:
             where = (self._conn, self._parent.workspace_id, self._options.workflow)
-            found = await find_in_release(*where, release) or await find_definition(*where)
-            self._workflows[release] = replace(found, definition=replace(found.definition, on=()))
+            self._workflows[release] = await find_workflow(*where, release)
         return self._workflows[release]

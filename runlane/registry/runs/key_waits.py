@@ -12,6 +12,7 @@ from typing import Final
 from uuid import UUID
 
 from asyncpg import UniqueViolationError
+from sqlalchemy import select
 
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
@@ -111,21 +112,43 @@ async def start_run(
         Invalid: `run.key`. Also the errors of `start.start_run`.
         Conflict: `run.key_taken` if the key's run is one that is never replaced.
     """
+    if if_running == "replace":
+        for run_id in await find_replaced(conn, request):
+            await cancel.cancel_run(conn, request.workspace_id, run_id, replace(audit, reason=REPLACED))
+    else:
+        await _lock_key(conn, request.workspace_id, _require_key(request, if_running))
+    return await store_run(conn, request, if_running)
+
+
+async def store_run(conn: Connection, request: StartRun, if_running: IfRunning) -> StartedRun:
+    return await start.start_run(conn, replace(request, key_wait=if_running, takes_turn=False))
+
+
+async def find_replaced(conn: Connection, request: StartRun, *, locks_runs: bool = True) -> list[UUID]:
+    """Return the open runs that a replacing start cancels. Raises `run.key` and `run.key_taken`."""
     workspace_id = request.workspace_id
+    key = _require_key(request, "replace")
+    if locks_runs:
+        await _lock_key(conn, workspace_id, key)
+        open_ids = await run_links.lock_open_runs(conn, workspace_id, job_histories.c.key == key)
+    else:
+        with_key = select(job_histories.c.id).filter_by(workspace_id=workspace_id, key=key, closed_at=None)
+        open_ids = await query.fetch_values(conn, with_key)
+    claims = await query.fetch_all(conn, _CLAIMS, KeyClaim, open_ids)
+    with raising_refused():
+        return list_replaced(request.definition.name, key, claims)
+
+
+def _require_key(request: StartRun, if_running: IfRunning) -> str:
     key = request.definition.prepare_start(request.input, request.key)[1] or ""
     with raising_refused():
         check_start(request.definition, key or None, if_running, reuse=request.reuse)
-    await locks.lock(
-        conn, f"run-key/{workspace_id}/{key}"
-    )  # The runs' IDs then show the order of the starts.
-    if if_running == "replace":
-        open_ids = await run_links.lock_open_runs(conn, workspace_id, job_histories.c.key == key)
-        claims = await query.fetch_all(conn, _CLAIMS, KeyClaim, open_ids)
-        with raising_refused():
-            replaced = list_replaced(request.definition.name, key, claims)
-        for run_id in replaced:
-            await cancel.cancel_run(conn, workspace_id, run_id, replace(audit, reason=REPLACED))
-    return await start.start_run(conn, replace(request, key_wait=if_running, takes_turn=False))
+    return key
+
+
+async def _lock_key(conn: Connection, workspace_id: UUID, key: str) -> None:
+    """With this lock, the IDs of a key's runs show the order of their starts."""
+    await locks.lock(conn, f"run-key/{workspace_id}/{key}")
 
 
 async def take_key(

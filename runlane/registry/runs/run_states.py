@@ -30,10 +30,9 @@ from runlane.registry.lifecycle.guards import (
 from runlane.registry.lifecycle.states import JobStatus, StepStatus
 from runlane.registry.lifecycle.waits import has_live_jobs
 from runlane.registry.policies.pauses import is_paused_sql
-from runlane_sdk._engine.cancellation import list_stoppable
 from runlane_sdk._engine.job_specs import RESULT_REUSED
 from runlane_sdk._engine.linked_runs import MIN_WAIT, REFUSALS, UNANSWERED
-from runlane_sdk._engine.run_state import ChainState, LiveJobs, RunState, StopState
+from runlane_sdk._engine.run_state import ChainState, LiveJobs, RunState
 from runlane_sdk._engine.step_graph import (
     WORKFLOW_TOOLSET,
     Condition,
@@ -196,27 +195,12 @@ async def lock_live_jobs(
             jobs = await task_jobs.lock_live_jobs(conn, workspace_id, run_id, step.step_id)
             live[step.step_id] = LiveJobs(len(jobs.started), len(jobs.retrying), len(jobs.unstarted))
         else:
-            live[step.step_id] = await _count_live_jobs(conn, run_id, step)
+            live[step.step_id] = await count_live_jobs(conn, run_id, step)
     return replace(state, live_jobs=live)
 
 
-async def read_stop_state(conn: Connection, run_id: UUID) -> StopState:
-    """Read what a request to stop would find now. It locks nothing, so use it only to predict the answer.
-
-    A child that has ended counts until its parent has copied the outcome, so that its pivot is not missed.
-    """
-    state = await load_state(conn, run_id)
-    live = {}
-    children = {}
-    for step in list_stoppable(state):
-        live[step.step_id] = await _count_live_jobs(conn, run_id, step)
-        if step.is_child:
-            child_ids = await child_jobs.list_awaited_children(conn, run_id, step.step_id)
-            children[step.step_id] = [await read_stop_state(conn, each) for each in child_ids]
-    return StopState.of(state, live, children)
-
-
-async def _count_live_jobs(conn: Connection, run_id: UUID, step: Step) -> LiveJobs:
+async def count_live_jobs(conn: Connection, run_id: UUID, step: Step) -> LiveJobs:
+    """Count a running step's unfinished jobs, without locking them."""
     if step.task:
         return await task_jobs.count_live_jobs(conn, run_id, step.step_id)
     if step.is_child:

@@ -36,7 +36,7 @@ from runlane.registry.runs.run_states import load_state
 from runlane.work import large_values
 from runlane.work.large_values import Holder
 from runlane_sdk._engine.reruns import check_settlement, refuse_result, require_settleable, select_element
-from runlane_sdk._engine.step_graph import LooseEnds
+from runlane_sdk._engine.step_graph import LooseEnds, Step
 
 # By element, the jobs of all runs that have tried it, newest first.
 _UNKNOWN_JOBS: Final = f"""
@@ -56,6 +56,10 @@ WHERE step_id = $2 AND coalesce(copied_from, run_id) <> $3 AND run_id = ANY (
 _RECORDED_JOBS: Final = f"""
 SELECT id, retry_of FROM jobs
 WHERE run_id = ANY ($1::uuid[]) AND step_id = $2 AND cause = '{RECORDED}' AND id > $3 ORDER BY id
+"""
+_MARK_UNKNOWN: Final = """
+UPDATE jobs SET is_outcome_unknown = true WHERE workspace_id = $1 AND id = (
+  SELECT id FROM jobs WHERE run_id = $2 AND step_id = $3 ORDER BY id DESC LIMIT 1)
 """
 _CORRECT: Final = "UPDATE jobs SET result = $2::text::jsonb WHERE id = $1"
 
@@ -96,7 +100,8 @@ async def settle_step(
 
     The step of a settled undo counts as undone, so a rerun repeats it with new idempotency keys.
     A pivot's job that took effect counts as completed, so a rerun goes on after it. Until a rerun has
-    started, recording it again corrects its result. Settling a `receive` step discards its unread values.
+    started, recording it again corrects its result, or a record that it had no effect.
+    Settling a `receive` step discards its unread values.
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
@@ -118,6 +123,8 @@ async def settle_step(
     if not (outcome or run.next_id) and (count := await sent_values.discard(conn, run, ref.step_id)):
         await _audit(conn, ref, audit, f"discarded unread signals: {count}")
         return state.loose_ends
+    if outcome and outcome.took_effect and await _withdraw_no_effect(conn, run, step):
+        state = await load_state(conn, run.id)
     recorded_id = await _find_recorded_job(conn, run, ref.step_id, outcome, state.loose_ends)
     if not recorded_id:
         lines = {run.id: run.earlier_runs} if step.is_child else {}
@@ -191,6 +198,17 @@ async def _update_ancestors(
             return
         await _store_loose_ends(conn, parent.id)
         child = parent
+
+
+async def _withdraw_no_effect(conn: Connection, run: LockedRun, step: Step) -> bool:
+    """Make a pivot's outcome unknown again, if a person has recorded that it had no effect.
+
+    A child's ancestors have derived their own state from that record, and a fan-out has one for each element.
+    """
+    is_recorded = step.is_pivot and step.is_settled and not step.has_effect
+    if not is_recorded or step.is_child or step.for_each or run.parent_id or run.owed_undos != run.held_undos:
+        return False
+    return bool(await query.execute(conn, _MARK_UNKNOWN, run.workspace_id, run.id, step.step_id))
 
 
 async def _find_recorded_job(

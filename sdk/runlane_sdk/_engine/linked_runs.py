@@ -137,12 +137,12 @@ class ChildOutcome:
 
     @property
     def may_have_effect(self) -> bool:
-        """Whether the outcome of its job counts as unknown. Otherwise the child undoes itself.
-
-        An owed undo does not count. It stays the child's debt, so its parent's undo would take the same
-        effect back a second time.
-        """
-        return self.is_past_pivot or self.iteration > 1 or (self.has_effect and not self.is_saga)
+        return may_have_effect(
+            is_past_pivot=self.is_past_pivot,
+            iteration=self.iteration,
+            has_effect=self.has_effect,
+            is_saga=self.is_saga,
+        )
 
     def decide_job_end(self, step: Step, *, is_called_off: bool) -> tuple[str, str] | None:
         """Return the reason and the error with which its job ends, or None if it is cancelled."""
@@ -164,6 +164,15 @@ class ChildOutcome:
             self.reason if self.reason in _PASSED_ON_REASONS else CHILD_FAILED,
             cause or "The child failed.",
         )
+
+
+def may_have_effect(*, is_past_pivot: bool, iteration: int, has_effect: bool, is_saga: bool) -> bool:
+    """Return whether the job of a child that did not complete has an unknown outcome. See `ChildOutcome`.
+
+    Otherwise the child undoes itself. An owed undo does not count. It stays the child's debt, so its parent's
+    undo would take the same effect back a second time.
+    """
+    return is_past_pivot or iteration > 1 or (has_effect and not is_saga)
 
 
 def describe_refusal(problem: str, code: str | None, step_id: str) -> str:

@@ -62,6 +62,8 @@ PATH_PERMISSIONS = {
     "POST /v1/releases/check/values": "runs:read",
     "POST /v1/releases/hand-over": "workspace:admin",
     "POST /v1/releases/rollback": "workspace:admin",
+    "POST /v1/releases/rollback/preview": "workspace:admin",
+    "POST /v1/runs/{run_id}/steps/{step_id}/settle/preview": "work_items:write",
     "POST /v1/runs/{run_id}/steps/{step_id}/approve": "runs:approve",
     "POST /v1/runs/{run_id}/steps/{step_id}/refuse": "runs:approve",
     "GET /v1/runs/{run_id}/logs": "work_items:read",

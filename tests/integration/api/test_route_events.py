@@ -29,6 +29,18 @@ SILENT: Mapping[str, str] = {
     "DELETE /v1/platform/workers/{worker_id}": "a shared worker belongs to no workspace",
     "POST /v1/releases/check": "it only reads, but its request is too large for a URL",
     "POST /v1/releases/check/values": "it only reads, but its request is too large for a URL",
+    **{
+        f"POST /v1/{action}/preview": "a preview changes nothing"
+        for action in (
+            "runs/replace",
+            "runs/{run_id}/cancel",
+            "runs/{run_id}/rerun",
+            "runs/{run_id}/steps/{step_id}/cancel",
+            "runs/{run_id}/steps/{step_id}/settle",
+            "releases/rollback",
+            "platform/releases/rollback",
+        )
+    },
     "POST /v1/notifications/read": "read marks are private to the recipient",
     "POST /v1/notifications/unread": "read marks are private to the recipient",
     "POST /v1/integrations/{integration_id}/test": "the test is recorded as a delivery",

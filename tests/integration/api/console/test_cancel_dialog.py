@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import pytest
 
-from tests.support.console.client import ConsoleClient, text_of
+from tests.support.console.client import ConsoleClient, links_of, select, text_of
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.task_steps import echo
 
@@ -73,7 +73,9 @@ async def test_it_is_too_late_once_the_pivot_has_completed(
 
     text = await read_dialog(console, flow)
 
-    assert "its pivot ship has taken effect" in text
+    assert "its pivot 'ship' has taken effect" in text
+    assert not select(await console.open(f"/runs/{flow.id}/cancel"), "#action button")
+    assert f"/runs/{flow.id}/cancel" not in links_of(await console.open(f"/runs/{flow.id}"))
     assert REFUND not in text
     assert (await cancel(flow))["code"] == "run.finishing"
 
