@@ -184,8 +184,9 @@ async def show_job(context: Context, job_id: UUID) -> View | Response:
     ]
     is_plain = job.status == JobStatus.COMPLETED and not job.reason
     blocks = [
-        job.successor_id
-        and Notice(Link("This job was retried. Open the retry.", f"/jobs/{job.successor_id}")),
+        Notice(Link("This job was retried. Open the retry.", f"/jobs/{job.successor_id}"))
+        if job.successor_id
+        else None,
         None if is_plain else Notice(sentence(diagnosis.text), Status(job.status).tone),
         Text("Result", format_result(job.result)),
         await list_large_values(context, job.run_id, {"result": job.result}),

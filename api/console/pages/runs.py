@@ -155,8 +155,9 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
     # Blocks whose height changes come last, so that live updates do not move the others.
     blocks: list[Block | None] = [
         await load_parent(context, run),
-        run.redone_by
-        and Notice(Link("Open the newer run that has redone this one.", f"/runs/{run.redone_by}")),
+        Notice(Link("Open the newer run that has redone this one.", f"/runs/{run.redone_by}"))
+        if run.redone_by
+        else None,
         link_unsettled_child(run),
         problem,
         await _warn_if_stranded(context, run),

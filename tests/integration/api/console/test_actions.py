@@ -254,6 +254,7 @@ NEED_STEPS: Final = {
     "/runs/{run_id:uuid}/rerun-failed",
     "/runs/{run_id:uuid}/edit",
     "/runs/{run_id:uuid}/give-up",
+    "/runs/{run_id:uuid}/steps/{step_id}/signal",
     *(
         f"/runs/{{run_id:uuid}}/steps/{{step_id}}/{verb}"
         for verb in ("approve", "refuse", "cancel", "settle", "record", "undo", "retry", "discard")

@@ -84,3 +84,22 @@ async def test_console_moves_a_run_and_shows_an_attempt_of_another_release(
 
         assert "with release shop@2" in text_of(await console.open(f"/runs/{stays}/steps/ship"))
         assert "with release" not in text_of(await console.open(f"/runs/{moved}/steps/ship"))
+
+
+async def test_rollback_shows_its_plan_and_changes_nothing(shop: Shop, terminal: Terminal) -> None:
+    await shop.serve("1", RENAMED)
+    await shop.replace("2", ORDER)
+    await shop.start(until_step="review")
+
+    dry = await terminal.run("workflow", "rollback", "shop", "--dry-run")
+
+    assert "will use shop@1" in dry.out
+    assert "Cannot run on this release: order/ship" in dry.out
+    async with signed_in(shop.runs.api, shop.runs.caller.workspace_id, "admins") as console:
+        dialog = await console.open("/workflows/rollback?application=shop&to=shop@1")
+    assert "Cannot run on this release order/ship" in text_of(dialog, ".plan")
+    current = "SELECT name FROM workspace_releases WHERE current_since IS NOT NULL"
+    assert await shop.pool.fetchval(current) == "shop@2"
+    async with shop.runs.api.caller("theirs") as other:
+        theirs = await other.http.post("/v1/releases/rollback/preview", json={"application": "shop"})
+    assert_problem(theirs, 404, "release.not_found")
