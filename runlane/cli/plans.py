@@ -28,13 +28,14 @@ def confirm_plan(
         if as_json:
             print_json(plan)
         else:
-            print(_describe(plan))
+            print(*map(escape_controls, _describe(plan)), sep="\n")
         raise typer.Exit
     if yes or not is_interactive():
         return act(None)
     while True:
         plan = preview()
-        note(_describe(plan))
+        for line in _describe(plan):
+            note(line)
         typer.confirm(question, abort=True, err=True)
         try:
             return act(plan)
@@ -54,9 +55,9 @@ def add_shown(body: Json, plan: Json | None) -> Json:
     return body | {"shown": plan["shown"]} if plan else body
 
 
-def _describe(plan: Json) -> str:
+def _describe(plan: Json) -> list[str]:
     lines = [
         f"  {line['label']}: {', '.join(get_field(line, 'steps', list[str]))}"
         for line in get_field(plan, "lines", list[Json])
     ]
-    return "\n".join(map(escape_controls, (plan["summary"], *lines)))
+    return [str(plan["summary"]), *lines]

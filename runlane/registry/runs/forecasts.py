@@ -161,7 +161,7 @@ class _Play:
             self.stop(plan.stops)
 
     def stop(self, stops: Iterable[StepStop]) -> None:
-        for stop in stops:
+        for stop in sorted(stops, key=lambda each: len(self._above[each.step_id])):
             step = self.state.get_step(stop.step_id)
             if stop.awaits_started:
                 self._change(replace(step, is_cancelling=True))
@@ -175,7 +175,7 @@ class _Play:
                 self._add(step, StepEffect.CANCEL)
 
     def finish(self) -> None:
-        for step in self.state.steps:
+        for step in sorted(self.state.steps, key=lambda each: len(self._above[each.step_id])):
             if step.copied_from and step.status is StepStatus.COMPLETED and not step.undoes:
                 self._add(step, StepEffect.REUSE)
         while self.state.has_open_steps:

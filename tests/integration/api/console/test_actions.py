@@ -254,14 +254,13 @@ NEED_STEPS: Final = {
     "/runs/{run_id:uuid}/rerun-failed",
     "/runs/{run_id:uuid}/edit",
     "/runs/{run_id:uuid}/give-up",
-    "/runs/{run_id:uuid}/steps/{step_id}/signal",
     *(
         f"/runs/{{run_id:uuid}}/steps/{{step_id}}/{verb}"
-        for verb in ("approve", "refuse", "cancel", "settle", "record", "undo", "retry", "discard")
+        for verb in ("approve", "refuse", "cancel", "settle", "record", "undo", "retry", "discard", "signal")
     ),
 }
-"""Covered by `test_run_steps.py`, `test_run_questions.py`, `test_time.py`, `test_pivots.py` and
-`test_failed_loops.py`."""
+"""Covered by `test_run_steps.py`, `test_run_questions.py`, `test_time.py`, `test_pivots.py`,
+`test_plans.py` and `test_failed_loops.py`."""
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from prometheus_client import REGISTRY
 from runlane.cli import plans
 from runlane.db.rehearsals import rehearse
 from runlane.registry.runs.cancel import cancel_run
-from tests.support.api_harness import assert_problem
+from tests.support.api_harness import ApiHarness, assert_problem
 from tests.support.cli import Terminal
 from tests.support.console.client import ConsoleClient, links_of, select, text_of
 from tests.support.registry.manual_runs import Flow
@@ -332,8 +332,9 @@ async def test_corrected_run_stays_listed_with_its_debts(flow: Flow, in_child: b
 
 
 async def test_redelivered_webhook_links_to_its_successor(
-    console: ConsoleClient, ids: dict[str, str]
+    api: ApiHarness, console: ConsoleClient, ids: dict[str, str]
 ) -> None:
+    await api.pool.execute("UPDATE deliveries SET state = 'failed', ended_at = now()")
     path = f"/integrations/deliveries/{ids['delivery_id']}"
     assert f"{path}/resend" in links_of(await console.open(path))
 
