@@ -186,13 +186,17 @@ def _list_step_actions(context: Context, run: RunDetail, step: Step) -> list[str
         verbs.append("retry")
     if run.closed_at and step.step_id in run.owed_undos:
         verbs += ["settle", "undo"]
-    is_correctable = (
-        step.is_pivot and step.task and step.settlement and not (run.successor_id or step.copied_from)
-    )
-    if step.step_id in run.unknown_pivots or is_correctable:
+    if step.step_id in run.unknown_pivots or _is_correctable(run, step):
         verbs.append("record")
     path = link_step(run.id, step.step_id).path
     return [*list_unread_actions(run, step), *(f"{path}/{verb}" for verb in verbs)]
+
+
+def _is_correctable(run: RunDetail, step: Step) -> bool:
+    """Return whether a person can still record another result for a pivot. See `settlements.settle_step`."""
+    if not (step.is_pivot and step.task and step.settlement) or run.successor_id or step.copied_from:
+        return False
+    return bool(step.jobs.get(JobStatus.COMPLETED)) or not (step.for_each or run.parent_id)
 
 
 def list_unread_actions(run: RunDetail, step: Step) -> list[str]:
@@ -493,4 +497,5 @@ async def record_outcome(context: Context, run_id: UUID, step_id: str) -> Form:
     text = f"The pivot {step_id} may have taken effect. Ask the service that it calls, and record the answer."
     if step.settlement and step_id not in run.unknown_pivots:
         text = f"Correct the record of the pivot {step_id}, which was made by {step.settlement}"
+        fields[0] = Field("outcome", choices={"took_effect": "Took effect"}, default="took_effect")
     return Form(text, submit, model=_RecordedOutcome, fields=fields, plan=plan, can_replan=True)

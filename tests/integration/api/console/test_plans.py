@@ -346,18 +346,36 @@ async def test_redelivered_webhook_links_to_its_successor(
     assert ("Redelivered" in text_of(page), "Redelivered" in text_of(copy)) == (True, False)
 
 
-async def test_scan_is_redone_once_its_last_failed_job_is_retried(flow: Flow, console: ConsoleClient) -> None:
+async def fail_scan(flow: Flow) -> list[UUID]:
+    """Return the two failed jobs of a failed scan."""
     api = flow.runs.api
     targets = [await api.add_target(flow.runs.caller, name) for name in ("a.test", "b.test")]
     flow.id = await flow.runs.start({"names": {"run": "dnsprobe"}}, scope={"targets": targets})
     failed = "UPDATE jobs SET status = 'failed', completed_at = now() WHERE run_id = $1 RETURNING id"
-    first, last = [row["id"] for row in await api.pool.fetch(failed, flow.id)]
+    job_ids = [row["id"] for row in await api.pool.fetch(failed, flow.id)]
     await api.pool.execute(
         "UPDATE run_steps SET status = 'failed', closed_at = now() WHERE run_id = $1", flow.id
     )
     await api.pool.execute(
         "UPDATE job_histories SET status = 'failed', closed_at = now() WHERE id = $1", flow.id
     )
+    return job_ids
+
+
+async def test_scan_is_redone_once_all_its_failed_jobs_are_retried_together(
+    flow: Flow, console: ConsoleClient
+) -> None:
+    await fail_scan(flow)
+
+    await console.submit("/jobs/retry-all")
+
+    assert await list_ids(flow, status="failed", was_rerun="false") == []
+    assert "/jobs/retry-all" not in links_of(await console.open("/jobs"))
+    await flow.runs.api.pool.execute("DELETE FROM job_histories WHERE id = $1", flow.id)
+
+
+async def test_scan_is_redone_once_its_last_failed_job_is_retried(flow: Flow, console: ConsoleClient) -> None:
+    first, last = await fail_scan(flow)
 
     retry = await flow.runs.post(f"jobs/{first}/rerun")
     assert (await flow.runs.get(flow.id))["redone_by"] is None
@@ -367,4 +385,4 @@ async def test_scan_is_redone_once_its_last_failed_job_is_retried(flow: Flow, co
     retry = await flow.runs.post(f"jobs/{last}/rerun")
 
     assert (await flow.runs.get(flow.id))["redone_by"] == retry["run_id"]
-    await api.pool.execute("DELETE FROM job_histories WHERE id = $1", flow.id)
+    await flow.runs.api.pool.execute("DELETE FROM job_histories WHERE id = $1", flow.id)
