@@ -237,7 +237,9 @@ def _describe_own_steps(run: RunState) -> tuple[str | None, str]:
     if undone := [name for name, undo in undos.items() if not undo.had_nothing_to_undo]:
         parts.append(f"Compensated steps: {_join(undone)}.")
     parts += [_describe_skipped_undo(undo) for undo in undos.values() if undo.had_nothing_to_undo]
-    if run.held_undos:
+    if run.held_undos and run.is_redone:
+        parts.append(f"Compensation is on hold ({_join(run.held_undos)}). Run it, or settle it manually.")
+    elif run.held_undos:
         parts.append(
             f"Compensation is on hold ({_join(run.held_undos)}) because the run reached an irreversible "
             "step (pivot). Rerun from the failed step to continue, or from an undo step to compensate."
@@ -283,7 +285,7 @@ def describe_step(step: StepState, run: RunState) -> StatusLine:
     if step.step_id in run.unknown_pivots:
         text = (
             f"{line.text} This irreversible step (pivot) may have taken effect. Check whether it did and "
-            "record the outcome, or rerun the step."
+            f"record the outcome{'' if run.is_redone else ', or rerun the step'}."
         )
         return StatusLine(DisplayStatus.OUTCOME_UNKNOWN, text)
     if step.step_id in run.held_undos:

@@ -35,7 +35,7 @@ _LABELS: Final = {
     StepEffect.REUSE: ("Keeps its result", "May keep its result"),
     StepEffect.RUN: ("Runs", "May run"),
     StepEffect.REPEAT: ("Runs again", "May run again"),
-    StepEffect.COMPENSATE: ("Compensates", "May compensate"),
+    StepEffect.COMPENSATE: ("Compensation runs", "Compensation may run"),
     StepEffect.SETTLE: ("Is settled without running", "May be settled"),
     StepEffect.OWE: ("Waits for your decision", "May wait for your decision"),
     StepEffect.LOOP: ("May start the next iteration", "May start the next iteration"),
@@ -214,7 +214,7 @@ async def plan_replace(conn: Connection, request: StartRun) -> ActionPlan:
     summary = "No open run has this key, so nothing is replaced."
     if stops:
         texts = " ".join(dict.fromkeys(plan.summary for plan, _ in stops))
-        summary = f"An open run has this key. {texts} The new run begins when that run has ended."
+        summary = f"The open run with this key gets a cancellation. {texts} The new run begins afterwards."
     return build_plan(summary, steps, [run_id for plan, _ in stops for run_id in plan.run_ids])
 
 

@@ -38,9 +38,9 @@ class StepEffect(StrEnum):
     FINISH = "finish"  # it has started, and is not interrupted
     CANCEL = "cancel"
     REUSE = "reuse"  # it keeps an earlier result, and is not called
+    COMPENSATE = "compensate"  # it is an undo, and runs
     RUN = "run"
     REPEAT = "repeat"  # it runs although it has completed before
-    COMPENSATE = "compensate"  # it is an undo, and runs
     SETTLE = "settle"  # a person's statement takes the place of its outcome
     OWE = "owe"  # it is an undo, and is left to a person
     LOOP = "loop"  # its result can start another iteration, which the plan does not cover
@@ -235,9 +235,9 @@ class _Play:
         live = self._get_live_jobs(step)
         if live.unstarted and not step.is_cancelling:
             trees += self._tree.upcoming.get(step.step_id, ())
-        is_kept = step.step_id in self._tree.kept
         if not step.is_cancelling:
-            self._add(step, StepEffect.REUSE if is_kept else self._name_call(step))
+            effect = StepEffect.REUSE if step.step_id in self._tree.kept else self._name_call(step)
+            self._add(step, StepEffect.FINISH if live.started else effect)
         ended = replace(step, status=self._predict_status(step))
         for tree in trees:
             prefix = f"{self._prefix}{step.step_id}/"

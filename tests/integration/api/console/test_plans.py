@@ -71,7 +71,7 @@ async def test_cancelling_a_parent_names_the_compensations_of_its_child(
 
     cancelled = {"sale/ship": "cancel", "sale/mail": "cancel"}
     assert list_effects(plan).items() >= (cancelled | {"sale/refund": "compensate"}).items()
-    assert "Compensates sale/refund" in text_of(await console.open(f"/runs/{flow.id}/cancel"), ".plan")
+    assert "Compensation runs sale/refund" in text_of(await console.open(f"/runs/{flow.id}/cancel"), ".plan")
 
 
 async def test_compensation_that_was_not_shown_is_confirmed_again(flow: Flow, console: ConsoleClient) -> None:
@@ -84,7 +84,7 @@ async def test_compensation_that_was_not_shown_is_confirmed_again(flow: Flow, co
     again = await console.submit(dialog)
 
     assert "refund" not in text_of(dialog, ".plan")
-    assert (again.status_code, "Compensates refund" in text_of(again, ".plan")) == (409, True)
+    assert (again.status_code, "Compensation runs refund" in text_of(again, ".plan")) == (409, True)
     assert await flow.statuses("ship") == ["running"]
     assert (await console.submit(again)).status_code == 200
     assert await flow.statuses("ship", "refund") == ["cancelled", "running"]
@@ -221,7 +221,7 @@ async def test_start_form_shows_what_it_replaces_first(flow: Flow, console: Cons
 
     shown = await console.submit(form, {"input_number": "7", "if_running": "replace"})
 
-    assert "Compensates refund" in text_of(shown, ".plan")
+    assert "Compensation runs refund" in text_of(shown, ".plan")
     assert "new/ship (irreversible)" in text_of(shown, ".plan")
     assert await flow.statuses("ship") == ["running"]
     assert (await console.submit(shown)).status_code == 200
