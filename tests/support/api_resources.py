@@ -92,6 +92,7 @@ BODIES: Mapping[str, dict[str, object]] = {
     "/v1/runs": {"definition": DEFINITION},
     "/v1/runs/{run_id}/steps/{step_id}/send": {"value": 1},
     "/v1/runs/{run_id}/steps/{step_id}/settle": {"reason": "mine"},
+    "/v1/runs/{run_id}/steps/{step_id}/settle/preview": {"reason": "mine"},
     "/v1/schedules": {"name": "mine", "every_s": 3_600, "definition": DEFINITION},
     "/v1/targets": {"value": "10.1.0.1"},
     "/v1/targets/import": {"text": "10.1.0.2"},

@@ -104,6 +104,7 @@ TOOL_ROUTES = {
 REFERENCES = {
     "base": "run_id",
     "caused_by": "item_id",
+    "corrects": "run_id",
     "domains": "related_id",
     "findings": "finding_id",
     "job": "job_id",
@@ -111,6 +112,7 @@ REFERENCES = {
     "network_id": "network_id",
     "rule": "rule_id",
     "run": "run_id",
+    "run_ids": "run_id",
     "service": "service_id",
     "services": "service_id",
     "target": "target_id",
