@@ -13,6 +13,7 @@ from runlane.registry.runs.cancel import cancel_run
 from tests.support.api_harness import ApiHarness, assert_problem
 from tests.support.cli import Terminal
 from tests.support.console.client import ConsoleClient, links_of, select, text_of
+from tests.support.registry.importer import Importer
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.previewed_cases import fingerprint
 from tests.support.registry.task_steps import echo
@@ -271,6 +272,15 @@ async def test_cli_prompts_only_at_a_terminal(
 
     assert (cancelled.code, questions) == (0, ["Cancel the run?"])
     assert "Is cancelled: ship, mail" in cancelled.err
+
+
+async def test_import_is_not_offered_again(flow: Flow, console: ConsoleClient) -> None:
+    imported = await Importer(flow.runs.api, flow.runs.caller).run(b'{"ip": "127.0.0.9", "port": 80}')
+
+    page = await console.open(f"/runs/{imported['run_id']}")
+
+    assert not links_of(page, "a[href*=rerun]")
+    assert "Import it again" in text_of(page)
 
 
 async def fail_mail(flow: Flow) -> None:

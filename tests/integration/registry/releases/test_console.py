@@ -5,7 +5,7 @@ import re
 import pytest
 
 from api.health.model import CheckLevel
-from tests.support.console.client import links_of, signed_in, text_of
+from tests.support.console.client import links_of, select, signed_in, text_of
 from tests.support.health import run_check
 from tests.support.registry.deployments import Shop, change
 from tests.support.waiting import until
@@ -80,3 +80,24 @@ async def test_pages_of_a_python_workflow_speak_only_of_runs_steps_and_attempts(
             source = text_of(page, "details.card > pre")  # The stored definition keeps its field names.
             text = text_of(page).replace(source, "")
             assert not re.findall(r"(?i).{0,30}\b(?:job|task|work item).{0,30}", text), path
+
+
+async def test_blocked_run_offers_a_move_only_if_that_would_be_accepted(shop: Shop) -> None:
+    await shop.serve("1", SOURCE)
+    run_id = await shop.start(until_step="review")
+    await shop.replace("2", change(SOURCE, ("-> int", "-> list[str]"), ("quote: int", "quote: list[str]")))
+    await shop.approve(run_id)
+
+    async def is_blocked() -> bool:
+        return "cannot run this step" in ((await shop.runs.get(run_id))["blocked_reason"] or "")
+
+    await until(is_blocked)
+    async with signed_in(shop.runs.api, shop.runs.caller.workspace_id) as console:
+        page = await console.open(f"/runs/{run_id}")
+        assert not select(page, "a[href*=rerun-current]")
+        assert "--current-release" not in text_of(page)
+        assert "repeat the step that has written it" in text_of(page)
+
+        await shop.replace("3", change(SOURCE, ("def charge", "def bill")))
+
+        assert select(await console.open(f"/runs/{run_id}"), "a[href*=rerun-current]")
