@@ -89,8 +89,12 @@ async def test_blocked_run_offers_a_move_only_if_that_would_be_accepted(shop: Sh
     await shop.approve(run_id)
 
     async def is_blocked() -> bool:
-        return "cannot run this step" in ((await shop.runs.get(run_id))["blocked_reason"] or "")
+        await shop.pool.execute("UPDATE work_items SET created_at = now() - interval '2m'")
+        return bool((await shop.runs.get(run_id))["blocked_reason"]) and not await shop.pool.fetchval(
+            "SELECT true FROM run_steps WHERE step_id = 'review' AND status = 'running'"
+        )
 
+    assert "--current-release" not in await shop.until_refused(run_id, "2")
     await until(is_blocked)
     async with signed_in(shop.runs.api, shop.runs.caller.workspace_id) as console:
         page = await console.open(f"/runs/{run_id}")
