@@ -59,6 +59,14 @@ async def _triggers(shop):
     await running
 
 
+async def post(shop, path, **body):
+    """Repeat a request that finds the workspace busy, as the SDK and the command line do."""
+    while (response := await shop.runs.caller.http.post(f"/v1/{path}", json=body)).status_code == 429:
+        assert response.json()["code"] in ("workspace.busy", "lock_timeout")
+    assert response.is_success, response.text
+    return response.json()
+
+
 @pytest.mark.parametrize("gap_s", [0, 1.5], ids=["at once", "in bursts"])
 async def test_fifty_pushes_end_with_one_build_of_the_newest_commit(shop, gap_s):
     await shop.serve("1", BUILD)
@@ -66,7 +74,7 @@ async def test_fifty_pushes_end_with_one_build_of_the_newest_commit(shop, gap_s)
     async def push(commit):
         await asyncio.sleep(commit // 10 * gap_s)
         values = {"branch": "main", "commit": commit}
-        return (await shop.runs.post("runs?if_running=replace", definition="build", input=values))["run_id"]
+        return (await post(shop, "runs?if_running=replace", definition="build", input=values))["run_id"]
 
     run_ids = await asyncio.gather(*map(push, range(50)))
     await shop.runs.post(f"runs/{max(run_ids)}/steps/tested/send", value=True)
@@ -82,13 +90,13 @@ async def test_webhooks_before_during_and_after_the_childs_start_are_credited_on
     run_id = await shop.start(until_step="review", order_id="7")
 
     async def send(number, to=run_id, **route):
-        await shop.runs.post(f"runs/{to}/steps/news/send", value=number, key=f"evt_{number}", **route)
+        await post(shop, f"runs/{to}/steps/news/send", value=number, key=f"evt_{number}", **route)
 
     def send_twice(numbers):
         return [send(number, child="paid") for number in numbers for _ in range(2)]
 
     await asyncio.gather(*send_twice(range(4)))
-    await asyncio.gather(shop.approve(run_id), *send_twice(range(2, 8)))
+    await asyncio.gather(post(shop, f"runs/{run_id}/steps/review/approve"), *send_twice(range(2, 8)))
     await until(lambda: shop.effects)
     child_id = await shop.pool.fetchval("SELECT id FROM job_histories WHERE parent_id = $1", UUID(run_id))
     await asyncio.gather(*send_twice(range(6, 11)), *(send(number, child_id) for number in range(11)))
