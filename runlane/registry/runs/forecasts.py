@@ -201,11 +201,17 @@ class _Play:
             working = [step for step in state.running if self._get_live_jobs(step).started]
             for step in working or state.running:
                 self._change(self._end_children(step) if step.is_child else self._end_step(step))
+                self._spare_rivals(step.step_id)
         else:
             ready = ready_steps(replace(state, is_queued=False))
             live = dict.fromkeys((step.step_id for step in ready), LiveJobs(unstarted=1))
             self.state = replace(state, live_jobs=live, children=dict.fromkeys(live, ()))
             self._change(*(replace(step, status=StepStatus.RUNNING) for step in ready))
+
+    def _spare_rivals(self, step_id: str) -> None:
+        """A step that this one would call off may get there first, unless it has to wait for this one."""
+        rivals = (each for each in self.state.steps if each.is_open and each.unless == step_id)
+        self._change(*(replace(s, unless=None) for s in rivals if step_id not in self._above[s.step_id]))
 
     def _end_step(self, step: Step) -> Step:
         live = self._get_live_jobs(step)

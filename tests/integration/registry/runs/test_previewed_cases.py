@@ -10,7 +10,7 @@ from tests.support.registry.seeds import list_seeds
 
 pytestmark = pytest.mark.integration
 
-FAST_SEEDS = (2, 5, 9)
+FAST_SEEDS = (2, 5, 9, 55)
 SEEDS = [
     pytest.param(seed, marks=() if seed in FAST_SEEDS else pytest.mark.slow)
     for seed in list_seeds("PREVIEW_CASES", 60)
