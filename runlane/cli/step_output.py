@@ -121,7 +121,7 @@ class LogPrinter:
         self._counts[key] = max(printed, omitted + len(entries))
         new = entries[max(printed - omitted, 0) :]
         if omitted > printed:
-            new.insert(0, f"({omitted - printed} entries are only in the worker's log)")
+            new.insert(0, f"({omitted - printed} entries are left out)")
         if attempt["error"] and key not in self._errors:
             self._errors.add(key)
             new.append(str(attempt["error"]))

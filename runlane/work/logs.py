@@ -38,10 +38,16 @@ class AttemptLog:
         while self._chars > MAX_LOG_CHARS:
             self._chars -= len(self._entries.popleft())
 
+    def skip(self, count: int) -> None:
+        """Count entries that were lost. The earlier ones are omitted too, so that the log has no gap."""
+        self.count += count
+        self._entries.clear()
+        self._chars = 0
+
     def render(self) -> str:
         """Return the log as storable text, with credentials masked."""
         omitted = self.count - len(self._entries)
-        note = f"({omitted} earlier entries are only in the worker's log)\n" if omitted else ""
+        note = f"({omitted} earlier entries are left out)\n" if omitted else ""
         text = scrub_text(note + "".join(self._entries))
         return clean_text(text, max_bytes=4 * len(text))
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from runlane.core import names
 from runlane.core.errors import Invalid, RunlaneError
 from runlane.core.offload import run_in_thread
-from runlane.core.redaction.scrub import scrub_excerpt
+from runlane.core.redaction.scrub import scrub_text
 from runlane.work.chains import Chain
 from runlane.work.kinds import AnyKind, AttemptLimits
 from runlane.work.logs import AttemptLog
@@ -37,6 +37,7 @@ from runlane_sdk._transport.protocol import (
     ReadyMessage,
     SuccessMessage,
 )
+from runlane_sdk._transport.tracebacks import omit_middle
 from runlane_sdk._values.json_limits import MAX_DEPTH, find_unstorable
 from runlane_sdk._values.large_values import LARGE_KEY, MAX_INLINE_BYTES, Splitter
 from runlane_sdk._values.snapshots import attach_snapshot, detach_snapshot
@@ -258,7 +259,7 @@ def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport
     claimed = item.claimed
     min_delay = timedelta(seconds=failure.delay_s)
     if failure.is_skip:
-        message = scrub_excerpt(failure.message, _MAX_MESSAGE)
+        message = _shorten_message(failure)
         reason = message.partition(": ")[2] or message  # Without the class.
         return replace(_permanent_failure(item, SKIPPED, ""), error=reason, reason=SKIPPED)
     if failure.snooze_limit_s:
@@ -282,7 +283,11 @@ def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport
 
 def describe_failure(failure: FailureMessage) -> str:
     """Return the error to store: the message, and below it the traceback, which is indented."""
-    return "\n  ".join([scrub_excerpt(failure.message, _MAX_MESSAGE), *failure.traceback])
+    return "\n  ".join([_shorten_message(failure), *failure.traceback])
+
+
+def _shorten_message(failure: FailureMessage) -> str:
+    return omit_middle(scrub_text(failure.message), _MAX_MESSAGE)
 
 
 def _permanent_failure(item: InFlightItem, code: str, error: str) -> AttemptFailure:

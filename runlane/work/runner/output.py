@@ -2,6 +2,7 @@
 
 import logging
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -17,6 +18,8 @@ log = structlog.get_logger(__name__)
 MAX_LINES_PER_SECOND: Final = 500  # Keeps a noisy handler from delaying lease renewals.
 _MAX_BYTES_PER_SECOND: Final = 1024 * 1024
 _MAX_LINE_BYTES: Final = 256 * 1024
+_MAX_TAIL_LINES: Final = 1_000  # More than fit in an attempt's log, because each entry has a prefix.
+_MAX_TAIL_BYTES: Final = 256 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +43,9 @@ class OutputForwarder:
         self._partial = b""
         self._window_ends_at = 0.0
         self._lines = self._bytes = self._dropped = 0
+        self._tail: deque[bytes] = deque()
+        """The last of the lines that exceed the rate. Only the attempt's log gets them."""
+        self._tail_bytes = 0
 
     def begin_batch(self, destinations: Iterable[Destination]) -> None:
         """Set the destination of each work item's output, in the order in which the items will run.
@@ -67,10 +73,22 @@ class OutputForwarder:
     def _forward_lines(self, lines: list[bytes]) -> None:
         for index, line in enumerate(lines):
             if self._lines >= MAX_LINES_PER_SECOND or self._bytes >= _MAX_BYTES_PER_SECOND:
-                self._dropped += len(lines) - index
+                self._drop(lines[index:])
                 break
             self._lines, self._bytes = self._lines + 1, self._bytes + len(line)
-            self._forward(line.decode(errors="replace"))
+            for record in self._store(line):
+                self._log(_get_level(record), "handler_log", logger=record.logger, message=record.message)
+
+    def _drop(self, lines: list[bytes]) -> None:
+        self._dropped += len(lines)
+        for line in lines[-_MAX_TAIL_LINES:]:
+            self._tail.append(line)
+            self._tail_bytes += len(line)
+            # The oldest line stays if the others would not fill the tail.
+            while (
+                len(self._tail) > _MAX_TAIL_LINES or self._tail_bytes - len(self._tail[0]) > _MAX_TAIL_BYTES
+            ):
+                self._tail_bytes -= len(self._tail.popleft())
 
     def flush(self) -> None:
         """Log any buffered output that has no final newline. Also log how many lines were dropped."""
@@ -78,7 +96,9 @@ class OutputForwarder:
             self.feed(b"\n")
         self._report_dropped()
 
-    def _forward(self, line: str) -> None:
+    def _store(self, data: bytes) -> list[LogRecord]:
+        """Add a line's records to the attempt's log, and return them."""
+        line = data.decode(errors="replace")
         text, prefix, encoded = line.partition(LOG_PREFIX)
         try:
             records = [LogRecord.model_validate_json(encoded)] if prefix else []
@@ -88,19 +108,23 @@ class OutputForwarder:
             records.insert(0, build_log_record(logging.INFO, "output", text))
             self.last_line = records[0].message
         for record in records:
-            level = min(max(record.level // 10 * 10, logging.DEBUG), logging.CRITICAL)
-            self._log(level, "handler_log", logger=record.logger, message=record.message)
-            self._current.log.add(logging.getLevelName(level), record.logger, record.message)
+            self._current.log.add(logging.getLevelName(_get_level(record)), record.logger, record.message)
             self._current.on_entry()
+        return records
 
     def _report_dropped(self) -> None:
         if self._dropped:
             self._log(logging.WARNING, "handler_log_dropped", lines=self._dropped)
-            self._current.log.add(
-                "WARNING", "runlane", f"Too much output. {self._dropped} lines were dropped."
-            )
-            self._dropped = 0
+            if lost := self._dropped - len(self._tail):
+                self._current.log.skip(lost)
+            while self._tail:
+                self._store(self._tail.popleft())
+            self._dropped = self._tail_bytes = 0
 
     def _log(self, level: int, event: str, **fields: object) -> None:
         with suppress(OSError):  # A full log must not fail the item.
             log.log(level, event, **self._current.tags, **fields)
+
+
+def _get_level(record: LogRecord) -> int:
+    return min(max(record.level // 10 * 10, logging.DEBUG), logging.CRITICAL)

@@ -32,7 +32,7 @@ from pydantic import BaseModel, Field, TypeAdapter
 from runlane_sdk._engine.arguments import ResultRef
 from runlane_sdk._tracing import TRACEPARENT
 from runlane_sdk._transport.failures import MAX_REQUESTED_DELAY, FailureClassification, classify
-from runlane_sdk._transport.tracebacks import MAX_TRACEBACK_LENGTH, format_traceback, truncate
+from runlane_sdk._transport.tracebacks import MAX_TRACEBACK_LENGTH, format_traceback, omit_middle, truncate
 from runlane_sdk._values.codec import MAX_VALUE_BYTES
 from runlane_sdk._values.json_limits import MAX_RUN_REQUEST_BYTES
 from runlane_sdk._values.snapshots import MAX_SNAPSHOT_BYTES
@@ -488,7 +488,7 @@ def build_failure(
     snooze = find_snooze(error)
     return FailureMessage(
         retire=retire,
-        message=truncate(_storable(_describe(error)), MAX_MESSAGE_LENGTH),
+        message=omit_middle(_storable(_describe(error)), MAX_MESSAGE_LENGTH),
         traceback=tuple(_storable(format_traceback(error)).splitlines()),
         code=_storable(str(classification.code))[:MAX_CODE_LENGTH],
         error_type=type(error).__name__[:MAX_CODE_LENGTH],

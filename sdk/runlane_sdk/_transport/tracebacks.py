@@ -55,6 +55,17 @@ def truncate(text: str, limit: int) -> str:
     return text if len(text) <= limit else text[: limit - 1].rpartition(" ")[0] + " …"
 
 
+def omit_middle(text: str, limit: int) -> str:
+    """Like `truncate`, but also keep the end of `text`, where a message often has its cause.
+
+    The end can begin inside a credential. So mask first, or shorten the masked text again by half or more.
+    """
+    if len(text) <= limit:
+        return text
+    start = truncate(text, limit // 2)
+    return f"{start} {text[len(start) + 1 - limit :]}"
+
+
 def _walk(summary: TracebackException) -> Iterator[TracebackException]:
     pending = [summary]
     while pending:

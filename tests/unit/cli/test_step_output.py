@@ -19,4 +19,4 @@ def test_each_entry_is_printed_once_or_counted_as_missing(capsys: pytest.Capture
         printed.append(capsys.readouterr().out)
 
     assert [each.count("same") for each in printed] == [2, 0, 2, 3]
-    assert printed[-1].startswith("a #1 | (2 entries are only in the worker's log)")
+    assert printed[-1].startswith("a #1 | (2 entries are left out)")
