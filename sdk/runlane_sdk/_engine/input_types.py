@@ -13,7 +13,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import SchemaValidator, core_schema
 
 from runlane_sdk._engine.definitions.inputs import get_defaults
-from runlane_sdk._values.annotations import build_schema, find_element_type, list_alternatives
+from runlane_sdk._values.annotations import build_input_schema, find_element_type, list_alternatives
 from runlane_sdk._values.codec import Codec
 from runlane_sdk._values.json_schemas import inline_root
 from runlane_sdk._values.large_values import LoadText, expand, expand_snapshot
@@ -52,7 +52,7 @@ class InputType(ValueType):
 
     def __init__(self, input_class: type) -> None:
         super().__init__(input_class)
-        schema = inline_root(build_schema(input_class))
+        schema = inline_root(build_input_schema(input_class))
         self.fields = _list_fields(input_class)
         self.schema = schema if self.fields else {}
         self._names = {self.get_key(name): name for name in self.fields}

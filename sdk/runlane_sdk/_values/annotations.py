@@ -195,6 +195,24 @@ def build_schema(annotation: Any) -> dict[str, Any]:
     return TypeAdapter(annotation).json_schema(schema_generator=_ClosedSchema)
 
 
+URL_SCHEMES: Final = "x-schemes"
+"""The keyword under which an input's schema lists the schemes that a URL may have."""
+
+
+class _InputSchema(_ClosedSchema):
+    """pydantic describes `HttpUrl` like any other URL."""
+
+    def url_schema(self, schema: core_schema.UrlSchema) -> JsonSchemaValue:
+        result = super().url_schema(schema)
+        schemes = schema.get("allowed_schemes")
+        return result | {URL_SCHEMES: list(schemes)} if schemes else result
+
+
+def build_input_schema(annotation: Any) -> dict[str, Any]:
+    """Like `build_schema`, with rules that are no part of a task's signature."""
+    return TypeAdapter(annotation).json_schema(schema_generator=_InputSchema)
+
+
 KEY_TYPE: Final = "x-key-type"
 """The keyword under which a declared schema names the Python type of a `dict`'s keys, if that is a scalar."""
 

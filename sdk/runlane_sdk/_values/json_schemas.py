@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import pydantic_core
 from pydantic_core import SchemaValidator, core_schema
 
+from runlane_sdk._values.annotations import URL_SCHEMES
 from runlane_sdk._values.validation import MAX_ERRORS, describe_problem, describe_unknown_field
 
 if TYPE_CHECKING:
@@ -65,6 +66,11 @@ def _build_validator_class(*, has_name_patterns: bool) -> Any:
 
     def check_text(parser: SchemaValidator | None, value: object) -> Iterator[ValidationError]:
         if parser is not None and isinstance(value, str) and not parser.isinstance_python(value):
+            yield ValidationError("mismatch")
+
+    def check_scheme(_validator: Any, schemes: object, value: object, _schema: Any) -> Iterator[Any]:
+        is_url = isinstance(value, str) and isinstance(schemes, list)
+        if is_url and str(value).strip().partition(":")[0].lower() not in cast("list[object]", schemes):
             yield ValidationError("mismatch")
 
     def check_reference(keyword: str, validator: Any, target: str, value: object, schema: Any) -> Any:
@@ -122,6 +128,7 @@ def _build_validator_class(*, has_name_patterns: bool) -> Any:
         **{keyword: partial(check_reference, keyword) for keyword in ("$ref", "$dynamicRef")},
         "pattern": lambda _, pattern, value, _schema: check_text(compile_pattern(pattern), value),
         "format": lambda _, name, value, _schema: check_text(FORMATS.get(name), value),
+        URL_SCHEMES: check_scheme,
         # Left to the handler, because hostile input makes the first two slow and the third rounds floats.
         **dict.fromkeys(("patternProperties", "uniqueItems", "multipleOf"), lambda *_: ()),
     }
@@ -218,6 +225,6 @@ def _find_errors(validator: "Validator", text: str) -> Iterator[tuple[str, str]]
 def _list_rules(error: "ValidationError") -> Iterator[str]:
     """Yield the broken rule, or that of each alternative, such as `type: integer` and `type: null`."""
     if not error.context:
-        yield f"{error.validator}: {error.validator_value}"
+        yield f"{str(error.validator).removeprefix('x-')}: {error.validator_value}"
     for each in error.context:
         yield from _list_rules(each)
