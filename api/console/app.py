@@ -128,6 +128,8 @@ async def _handle(route: ConsoleRoute, context: Context) -> object:
         return await ask_to_sign_in(request, "This action needs a recent sign-in")
     if export.PARAMETER in context.values and not route.is_action:
         return await export.export_table(route, context)
+    if export.TEXT_PARAMETER in context.values and not route.is_action:
+        return await export.export_text(route, context)
     result = await route.handler(context, **request.path_params)
     if isinstance(result, Form):
         result = await (_submit if request.method == "POST" else _show_form)(route, context, result)

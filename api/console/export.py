@@ -1,8 +1,8 @@
-"""CSV export of any list page, with the page's own columns, filters and order."""
+"""Downloads from any page: a list as CSV, with its columns, filters and order, and a text that is cut off."""
 
 import asyncio
 import tempfile
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -15,20 +15,24 @@ from fastapi import Response
 from api.console import security
 from api.console.components import (
     SEVERITIES,
+    Block,
     Chips,
     ExternalLink,
     Lines,
     Link,
     Mono,
     Pager,
+    Row,
     Severity,
     SeverityCounts,
+    Split,
     Status,
     Table,
+    Text,
     Toned,
     View,
 )
-from api.console.formatting import humanize, reveal_controls
+from api.console.formatting import as_text, humanize, reveal_controls
 from api.console.forms import invalid_fields
 from api.console.routing import ConsoleRoute, Context
 from runlane.core.csv_cells import csv_cell, encode_rows
@@ -36,6 +40,28 @@ from runlane.core.offload import run_in_thread
 
 PARAMETER: Final = "_csv"
 """The query parameter that requests an export. Its value is the table's position among the page's blocks."""
+TEXT_PARAMETER: Final = "_text"
+"""The query parameter that requests the whole of a `Text`. Its value is that block's title."""
+
+
+async def export_text(route: ConsoleRoute, context: Context) -> Response:
+    title = context.value(TEXT_PARAMETER)
+    values = {name: texts for name, texts in context.values.items() if name != TEXT_PARAMETER}
+    view = await route.handler(replace(context, values=values), **context.request.path_params)
+    for text in _list_texts(view.blocks if isinstance(view, View) else ()):
+        if text.title == title and text.value:
+            return security.download([as_text(text.value).encode()], "text/plain", "value.txt")
+    raise invalid_fields({TEXT_PARAMETER: f"This page has no text {title[:50]!r}. Use its Download link."})
+
+
+def _list_texts(blocks: Iterable[Block | None]) -> Iterator[Text]:
+    for block in blocks:
+        if isinstance(block, Split):
+            yield from _list_texts([*block.main, *block.side])
+        elif isinstance(block, Row):
+            yield from _list_texts(block.blocks)
+        elif isinstance(block, Text):
+            yield block
 
 
 async def export_table(route: ConsoleRoute, context: Context) -> Response:

@@ -113,7 +113,7 @@ class Form:
     fields: Sequence[Field] = (REASON,)
     count: int = 0
     """The number of rows that a destructive action affects."""
-    preview: Block | None = None
+    preview: Block | list[Block | None] | None = None
     button: str = ""
     """The text of the submit button, if it is not the action's label."""
     can_validate: bool = False
@@ -122,6 +122,10 @@ class Form:
     """Previews the action for the current values. `submit` passes `Context.shown` on to the action."""
     can_replan: bool = False
     """Whether the plan depends on the fields, so that a button shows it again."""
+
+    @property
+    def preview_blocks(self) -> list[Block]:
+        return list(filter(None, self.preview if isinstance(self.preview, list) else [self.preview]))
 
     @property
     def is_upload(self) -> bool:

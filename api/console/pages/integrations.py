@@ -1,5 +1,6 @@
 """Console pages for integrations and their deliveries."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -27,6 +28,7 @@ from api.console.forms import REASON, Done, Field, Form, invalid_fields, scope_f
 from api.console.pages.events import subject_link
 from api.console.pages.keys import show_secret
 from api.console.pages.lanes import warn_if_behind
+from api.console.pages.run_list import link_run
 from api.console.routing import Context, action, page
 from api.console.time_zones import absolute_time, to_parameter
 from api.dependencies import PageQuery
@@ -52,7 +54,11 @@ from runlane.alerts.integrations.transports.smtp import Security
 from runlane.alerts.integrations.transports.webhook import HEADER_PREFIX, WebhookSecrets
 from runlane.bridge.events import LEAVES, Lane
 from runlane.bridge.events.filters import describe_type
+from runlane.core import names
 from runlane.db.crud import require_found
+from runlane.db.pagination import PageRequest
+from runlane.registry.inspection.listing import list_runs
+from runlane.registry.inspection.queries import RunFilter
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk._values.validation import describe_problem
 
@@ -228,6 +234,17 @@ async def list_integrations(context: Context) -> View:
     return View("Integrations", [table, Pager(found.next)], actions=["/integrations/new"])
 
 
+async def _link_runs(context: Context, subjects: Sequence[str]) -> dict[str, Link]:
+    """Name the run of each subject that is a run or one of its steps."""
+    ids = {each: UUID(each.split("/")[1]) for each in subjects if each.startswith(names.RUN_PREFIX)}
+    if not (ids and context.can(Permission.RUNS_READ)):
+        return {}
+    filters = RunFilter(ids=list(ids.values()))
+    runs = await list_runs(context.access.conn, context.access.workspace_id, filters, PageRequest(len(ids)))
+    links = {run.id: link_run(run) for run in runs.items}
+    return {subject: links[run_id] for subject, run_id in ids.items() if run_id in links}
+
+
 @page("/integrations/{integration_id:uuid}", Permission.INTEGRATIONS_READ)
 async def show_integration(context: Context, integration_id: UUID) -> View:
     integration = await rest.get_integration(context.access, integration_id, Response())
@@ -246,9 +263,11 @@ async def show_integration(context: Context, integration_id: UUID) -> View:
         "Paused until": integration.paused_until or integration.held_until,
         "Disabled because": integration.disabled_reason,
     }
+    runs = await _link_runs(context, [delivery.subject for delivery in deliveries.items])
     columns = [
         Column("Status", _get_delivery_status, "s"),
         Column("Event", lambda delivery: Link(delivery.type, f"/integrations/deliveries/{delivery.id}")),
+        Column("Subject", lambda delivery: runs.get(delivery.subject) or subject_link(delivery.subject)),
         Column("Result", lambda delivery: delivery.error or delivery.ticket or delivery.status),
         Column("Attempts", "attempts", "xs"),
         Column("Created", "created_at", "s"),

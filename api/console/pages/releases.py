@@ -82,9 +82,11 @@ async def roll_back(context: Context) -> Form:
             )
         return Done(text, "/workflows")
 
+    is_chosen = bool(context.value("application") and context.value("to"))
+    kind = "hidden" if is_chosen else ""
     fields = [
-        Field("application", default=context.value("application")),
-        Field("to", "Release", default=context.value("to")),
+        Field("application", kind=kind, default=context.value("application")),
+        Field("to", "Release", kind=kind, default=context.value("to")),
         Field("reason"),
     ]
 
@@ -94,8 +96,10 @@ async def roll_back(context: Context) -> Form:
         body = parse(Rollback, {name: context.values.get(name, ()) for name in ("application", "to")})
         return await rest.preview_rollback(context.access, context.resources, body)
 
-    text = "Make another release of an application current."
-    return Form(text, submit, model=Rollback, fields=fields, button="Roll back", plan=plan, can_replan=True)
+    text = f"Make {context.value('to') if is_chosen else 'another release of an application'} current."
+    return Form(
+        text, submit, model=Rollback, fields=fields, button="Roll back", plan=plan, can_replan=not is_chosen
+    )
 
 
 @action("/workflows/{definition_id:uuid}/discard-events", Permission.RUNS_WRITE, "Discard", "danger")

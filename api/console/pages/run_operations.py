@@ -15,10 +15,14 @@ from api.dependencies import PageQuery
 from api.run_operations import routes as rest
 from api.runs.schemas import RunFilters
 from api.schemas import ReasonRequest
+from runlane.db.pagination import PageRequest
 from runlane.registry.bulk import run_operations
 from runlane.registry.bulk.run_operations import RunAction, RunOperation, SkippedRun
+from runlane.registry.inspection.listing import list_runs
 from runlane.registry.inspection.queries import RunFilter
 from runlane.workspaces.api_keys import Permission
+
+_MAX_CHILDREN: Final = 50
 
 
 @dataclass(frozen=True)
@@ -30,8 +34,18 @@ class _Wording:
 
 _WORDING: Final = {
     RunAction.CANCEL: _Wording("Cancel", "Cancelled", "Clean-up steps and undos still run. This is final."),
-    RunAction.RERUN: _Wording("Rerun", "Reran", "Every step runs again, also one that has completed."),
-    RunAction.RERUN_FAILED: _Wording("Rerun", "Reran", "Each continues from its failed and undone steps."),
+    RunAction.RERUN: _Wording(
+        "Rerun",
+        "Reran",
+        "Each starts from its first step, and repeats the steps that have completed. A run that is past an "
+        "irreversible step (pivot) is skipped and listed, and so is one with a pending compensation.",
+    ),
+    RunAction.RERUN_FAILED: _Wording(
+        "Rerun",
+        "Reran",
+        "Each continues from its failed and undone steps. A run whose pivot has an unknown outcome is "
+        "skipped and listed.",
+    ),
 }
 
 
@@ -83,31 +97,60 @@ async def _confirm_matching(context: Context, what: RunAction) -> Form:
         text=" ".join([form.text, wording.effect, *_explain_rerun(what, filters, plan.skipped_children)]),
         model=MatchingRuns,
         fields=[*shown, *form.fields],
-        preview=None if what is RunAction.CANCEL else await preview_failures(context, given, filters),
+        preview=[
+            await _preview_children(context, what, filters),
+            None if what is RunAction.CANCEL else await preview_failures(context, given, filters),
+        ],
         button=f"{wording.verb} {plural(count, 'run')}",
     )
 
 
+async def _preview_children(context: Context, what: RunAction, filters: RunFilter) -> Table | None:
+    """List the children that the reruns of their parents resume, whether or not they match the filter."""
+    if what is not RunAction.RERUN_FAILED:
+        return None
+    args = context.access.conn, context.access.workspace_id
+    ids, total = await run_operations.list_resumed_children(*args, filters, _MAX_CHILDREN)
+    if not ids:
+        return None
+    columns = [
+        Column("Child", lambda run: Link(run.key or run.name, f"/runs/{run.id}"), "m"),
+        Column("Status", "status_text"),
+    ]
+    return Table(
+        (await list_runs(*args, RunFilter(ids=ids), PageRequest(len(ids)))).items,
+        columns,
+        title=f"This resumes {plural(total, 'child run')}",
+        note=f"Only the first {len(ids)} are shown." if total > len(ids) else "",
+        wrap=True,
+    )
+
+
 def _explain_rerun(what: RunAction, filters: RunFilter, skipped_children: int) -> Iterator[str]:
-    if what is RunAction.RERUN_FAILED and (filters.workflow or filters.parent_id):
-        yield "A child is rerun through its parent."
+    if what is RunAction.RERUN_FAILED and filters.lists_children:
+        yield "A child is rerun through its parent, which also runs its other unfinished children and steps."
     if skipped_children:
         yield (
             f"This leaves out {plural(skipped_children, 'child run')}, "
             "which only the rerun of a failed parent could resume."
         )
-    if what is not RunAction.CANCEL:
-        yield "A run whose pivot has an unknown outcome is skipped and listed."
 
 
-def _confirm_selected(context: Context, what: RunAction) -> Form:
+async def _confirm_selected(context: Context, what: RunAction) -> Form:
     ids, wording = get_selection(context.values), _WORDING[what]
 
     async def submit(body: Selection) -> Done:
         return await _begin(context, what, RunFilter(ids=ids), body.reason, len(ids))
 
     button = f"{wording.verb} {plural(len(ids), 'run')}"
-    return Form(f"{button}? {wording.effect}", submit, model=Selection, fields=[IDS, REASON], button=button)
+    return Form(
+        f"{button}? {wording.effect}",
+        submit,
+        model=Selection,
+        fields=[IDS, REASON],
+        button=button,
+        preview=await _preview_children(context, what, RunFilter(ids=ids)) if ids else None,
+    )
 
 
 @action("/runs/cancel-all", Permission.RUNS_WRITE, "Cancel all open", "danger")
@@ -128,17 +171,17 @@ async def rerun_matching(context: Context) -> Form:
 
 @action("/runs/cancel", Permission.RUNS_WRITE, "Cancel runs", "danger")
 async def cancel_selected(context: Context) -> Form:
-    return _confirm_selected(context, RunAction.CANCEL)
+    return await _confirm_selected(context, RunAction.CANCEL)
 
 
 @action("/runs/rerun-failed", Permission.RUNS_WRITE, "Rerun failed steps")
 async def rerun_selected_failures(context: Context) -> Form:
-    return _confirm_selected(context, RunAction.RERUN_FAILED)
+    return await _confirm_selected(context, RunAction.RERUN_FAILED)
 
 
 @action("/runs/rerun", Permission.RUNS_WRITE, "Run again")
 async def rerun_selected(context: Context) -> Form:
-    return _confirm_selected(context, RunAction.RERUN)
+    return await _confirm_selected(context, RunAction.RERUN)
 
 
 def _link_run(run: SkippedRun) -> Link | str:

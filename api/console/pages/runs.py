@@ -42,13 +42,14 @@ from api.console.pages.linked_runs import (
     load_unread_values,
 )
 from api.console.pages.run_list import format_run_duration, get_run_status
-from api.console.pages.scan_form import INPUT, NO_REUSE, build_start_form, list_key_fields
+from api.console.pages.scan_form import INPUT, NO_REUSE, REPEATS_PIVOTS, build_start_form, list_key_fields
 from api.console.pages.steps import (
     describe_suppliers,
     get_principal,
     list_steps,
     load_step,
     load_time_bars,
+    name_run,
     select_step,
 )
 from api.console.routing import Context, action, page
@@ -76,12 +77,12 @@ from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, R
 from runlane.registry.runs import action_plans, redone_runs, rerun
 from runlane.registry.runs.action_plans import ActionPlan
 from runlane.registry.runs.lookups import read_run
-from runlane.registry.runs.reuse import find_newer_run
+from runlane.registry.runs.run_states import load_state
 from runlane.registry.scans.imports import get_import
 from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk._engine.reruns import RerunRequest
-from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, list_undone
 from runlane_sdk._values.large_values import describe_references, find_references
 from runlane_sdk.outcomes import CancelOutcome
 
@@ -155,7 +156,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
     # Blocks whose height changes come last, so that live updates do not move the others.
     blocks: list[Block | None] = [
         await load_parent(context, run),
-        Notice(Link("Open the newer run that has redone this one.", f"/runs/{run.redone_by}"))
+        Notice(Link("Open the newer run that replaces this one.", f"/runs/{run.redone_by}"))
         if run.redone_by
         else None,
         link_unsettled_child(run),
@@ -390,7 +391,7 @@ def _describe_run(context: Context, run: RunDetail, bars: Mapping[str, TimeBar])
         "Scheduled for": run.scheduled_at,
         "Rerun of": id_link("/runs", run.rerun_of),
         "Rerun as": id_link("/runs", run.successor_id),
-        "Redone by": id_link("/runs", run.redone_by),
+        "Replaced by": id_link("/runs", run.redone_by),
         "ID": Mono(run.id),
     }
     if run.compacted_jobs:
@@ -423,7 +424,7 @@ async def _explain_waiting(context: Context, run: RunDetail) -> tuple[Notice, Ta
 async def cancel_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     unfinished = f" and its {plural(_count_unfinished(run), 'unfinished job')}" if run.is_scan else ""
-    text = f"Cancel “{run.name}”{unfinished}? This cannot be undone."
+    text = f"Cancel {name_run(run)}{unfinished}? This cannot be undone."
 
     async def submit(body: ReasonRequest) -> Done:
         result = await rest.cancel_run(
@@ -443,7 +444,7 @@ async def cancel_run(context: Context, run_id: UUID) -> Form:
 async def pause_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     noun = "jobs" if run.is_scan else "attempts"
-    text = f"Running {noun} of “{run.name}” will finish. No new ones start until you resume it."
+    text = f"Running {noun} of {name_run(run)} will finish. No new ones start until you resume it."
 
     async def submit(body: ReasonRequest) -> Done:
         pause = await rest.pause_run(context.access, run_id, body)
@@ -455,15 +456,15 @@ async def pause_run(context: Context, run_id: UUID) -> Form:
 @action("/runs/{run_id:uuid}/resume", Permission.RUNS_WRITE, "Resume", "primary")
 async def resume_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
-    return Form(f"Resume “{run.name}”?", partial(rest.resume_run, context.access, run_id), "Run resumed.")
+    return Form(f"Resume {name_run(run)}?", partial(rest.resume_run, context.access, run_id), "Run resumed.")
 
 
 @action("/runs/{run_id:uuid}/give-up", Permission.RUNS_WRITE, "Give up")
 async def give_up_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     text = (
-        f"Give up the failed loop “{run.name}”? The next signal for its key starts a new loop, without this "
-        "one's state. Signals that are waiting stay listed as unread."
+        f"Give up the failed loop {name_run(run)}? The next signal for its key starts a new loop, without "
+        "this one's state. Signals that are waiting stay listed as unread."
     )
     return Form(text, partial(rest.give_up_run, context.access, run_id), "Loop given up.")
 
@@ -479,7 +480,7 @@ async def rerun_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     steps = Field("from_step", choices={step.step_id: step.step_id for step in run.steps})
     targets = f" on {plural(run.targets_total, 'target')}" if run.targets_total else ""
-    text = f"Repeat “{run.name}”{targets}{' with the same input' if run.input else ''}."
+    text = f"Repeat {name_run(run)}{targets}{' with the same input' if run.input else ''}."
     return await _build_rerun_form(context, run, text, steps)
 
 
@@ -507,7 +508,27 @@ async def edit_input(context: Context, run_id: UUID) -> Form:
         Field("priority", default=list(Priority)[run.priority]),
         *list_number_options(definition),
     ]
-    return replace(build_start_form(context, text, fields, inputs or (), source, run.id), button="Start run")
+    warning = await _warn_of_pivots(context, run)
+    if warning:
+        fields.append(REPEATS_PIVOTS)
+    form = build_start_form(context, text, fields, inputs or (), source, run.id)
+    return replace(form, button="Start run", preview=warning)
+
+
+async def _warn_of_pivots(context: Context, run: RunDetail) -> Notice | None:
+    """Say what a new run would do for a second time, if a run is past a pivot."""
+    steps = (await load_state(context.access.conn, run.id)).steps
+    pivots = [step.step_id for step in steps if step.is_pivot and step.has_effect]
+    if not pivots:
+        return None
+    undone = list_undone(steps)
+    tasks = (step for step in steps if step.runs_code and not step.undoes and step.step_id not in undone)
+    repeated = [step.step_id for step in tasks if step.has_effect]
+    return Notice(
+        f"This run is past an irreversible step (pivot): {', '.join(pivots)}. The new run repeats the steps "
+        f"that have taken effect or may have: {', '.join(repeated)}.",
+        "warn",
+    )
 
 
 async def _offer_correction(context: Context, run: RunDetail) -> list[Field]:
@@ -518,6 +539,8 @@ async def _offer_correction(context: Context, run: RunDetail) -> list[Field]:
     except Conflict:
         return []
     note = "This run then links to the new one, and bulk reruns skip it."
+    if run.parent_id:
+        note += " A rerun of its parent takes the new run's result."
     if run.owed_undos or run.unknown_pivots:
         note += " It stays listed until you have settled its compensations and pivots."
     is_likely = run.status is not RunStatus.COMPLETED
@@ -529,14 +552,12 @@ async def _build_rerun_form(context: Context, run: RunDetail, text: str, *choice
     fields = list(choices)
     if pivots := {step.step_id: step.step_id for step in run.steps if step.is_pivot}:
         fields.append(Field("pivots", "Repeat pivots", choices=pivots, is_advanced=True))
-    newer = await find_newer_run(context.access.conn, context.access.workspace_id, run.id)
-    if newer:
-        text += (
-            f" Its key has a newer run, which is {newer.status}. Check that it has not done the same work."
-        )
-    elif run.redone_by:
-        text += " A newer run has already redone its work."
+    conn = context.access.conn
+    newer = await rerun.find_newer_runs(conn, await read_run(conn, context.access.workspace_id, run.id))
+    if run.redone_by:
+        text += " A newer run replaces it."
     if newer or run.redone_by:
+        text += " Check that no newer run has done the same work, which this rerun would repeat."
         fields.append(Field("confirmed", "Rerun it anyway", ""))
 
     async def plan() -> ActionPlan:
@@ -544,9 +565,15 @@ async def _build_rerun_form(context: Context, run: RunDetail, text: str, *choice
         body = parse(RerunRun, values | {"confirmed": ["true"]})
         return await rest.preview_rerun(context.access, run.id, body)
 
+    columns = [
+        Column("Status", lambda row: Status(row.status), "s"),
+        Column("Key", lambda row: Link(row.key, f"/runs/{row.id}")),
+    ]
+    title = "Newer runs with the key of this run or of a child"
     return Form(
         text,
         partial(_rerun, context, run.id),
+        preview=Table(list(newer.values()), columns, title=title, wrap=True) if newer else None,
         model=RerunRun,
         fields=[*fields, REASON],
         plan=plan,
@@ -557,14 +584,14 @@ async def _build_rerun_form(context: Context, run: RunDetail, text: str, *choice
 @action("/runs/{run_id:uuid}/rerun-failed", Permission.RUNS_WRITE, "Rerun from the failed step", "primary")
 async def rerun_failed_steps(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
-    text = f"Continue “{run.name}” from its failure."
+    text = f"Continue {name_run(run)} from its failure."
     return await _build_rerun_form(context, run, text, Field("failed", kind="hidden", default="true"))
 
 
 @action("/runs/{run_id:uuid}/rerun-current", Permission.RUNS_WRITE, "Rerun on the current release", "minor")
 async def rerun_on_current_release(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
-    text = f"Continue “{run.name}” in a new run with the steps of the current release."
+    text = f"Continue {name_run(run)} in a new run with the steps of the current release."
     if not run.closed_at:
         text += " This run ends."
     completed = {step.step_id: step.step_id for step in run.steps if step.status is StepStatus.COMPLETED}
@@ -585,11 +612,12 @@ async def run_undo(context: Context, run_id: UUID, step_id: str) -> Form:
     async def submit(body: ReasonRequest) -> Done:
         return await _rerun(context, run_id, request.model_copy(update={"reason": body.reason}))
 
-    text = f"Run the undo {step_id} of “{run.name}”? Check first that its step has had an effect."
+    text = f"Run the undo {step_id} of {name_run(run)}? Check first that its step has had an effect."
     if step_id not in run.owed_undos:
         text = (
-            f"Run the undo {step_id} of “{run.name}” for each unread signal? No run can read them afterwards."
+            f"Run the undo {step_id} of {name_run(run)} for each unread signal? "
+            "No run can read them afterwards."
         )
     if step_id in run.held_undos:
-        text = f"Compensate “{run.name}” instead of going on with it?"
+        text = f"Compensate {name_run(run)} instead of going on with it?"
     return Form(text, submit, plan=partial(rest.preview_rerun, context.access, run_id, request))

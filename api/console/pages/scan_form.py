@@ -67,6 +67,7 @@ class ScanForm(RunOptions, ScanOptions):
     no_reuse: bool = pydantic.Field(False, exclude=True)
     if_running: IfRunning | None = pydantic.Field(None, exclude=True)
     is_correction: bool = pydantic.Field(False, exclude=True)
+    repeats_pivots: bool = pydantic.Field(False, exclude=True)
     as_typed: bool = pydantic.Field(False, exclude=True)
 
 
@@ -75,6 +76,7 @@ NO_REUSE: Final = Field(
     "Run its key again",
     "This workflow runs once per key. Check first that a second run would not repeat an effect.",
 )
+REPEATS_PIVOTS: Final = Field("repeats_pivots", "Start it anyway", "", is_required=True)
 INPUT: Final = Field(
     "input", help='For the run’s steps: a JSON object such as {"version": "1.4"}.', kind="textarea"
 )
@@ -221,6 +223,8 @@ def build_start_form(
             return await preview_replace(context.access, await build_request(body))
 
     async def submit(body: ScanForm) -> object:
+        if REPEATS_PIVOTS in fields and not body.repeats_pivots:
+            raise invalid_fields({REPEATS_PIVOTS.name: "Confirm that an irreversible step may run again."})
         run = await build_request(body)
         if context.shown is None and (unseen := await plan()):
             if unseen.run_ids:

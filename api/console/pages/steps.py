@@ -48,10 +48,11 @@ from runlane.registry.inspection.step_details import MAX_JOBS, StepJob, StepJobD
 from runlane.registry.inspection.timeline import load_timeline
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
-from runlane.registry.runs import children
+from runlane.registry.runs import children, rerun
 from runlane.registry.runs.action_plans import ActionPlan
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk._engine.child_signals import get_own_step
+from runlane_sdk._engine.reruns import RerunRequest
 from runlane_sdk._engine.step_graph import TASK_PREFIX, WORKFLOW_TOOLS, Condition, WorkflowTool
 from runlane_sdk._values.large_values import describe_references
 
@@ -146,9 +147,14 @@ async def load_step(context: Context, run: RunDetail, step: Step) -> list[Block 
         step.copied_from and Link("Earlier run", link_step(step.copied_from, step.step_id).path),
     ]
     actions = _list_step_actions(context, run, step)
+    refusal = None
+    if run.closed_at and step.step_id in run.owed_undos:
+        refusal = await _find_undo_refusal(context, run, step)
+        if not refusal:
+            actions.append(f"{link_step(run.id, step.step_id).path}/undo")
     if await _list_receivers(context, run, step):
         actions.append(f"{link_step(run.id, step.step_id).path}/signal")
-    blocks: list[Block | None] = []
+    blocks: list[Block | None] = [Notice(refusal, "warn")] if refusal else []
     if step.tool_id == WorkflowTool.APPROVAL:
         blocks += await _describe_approval(context, run, step.step_id)
         if step.status is StepStatus.RUNNING and not context.can(Permission.RUNS_APPROVE):
@@ -185,11 +191,20 @@ def _list_step_actions(context: Context, run: RunDetail, step: Step) -> list[str
     if step.task and step.waits_until:
         verbs.append("retry")
     if run.closed_at and step.step_id in run.owed_undos:
-        verbs += ["settle", "undo"]
+        verbs.append("settle")
     if step.step_id in run.unknown_pivots or _is_correctable(run, step):
         verbs.append("record")
     path = link_step(run.id, step.step_id).path
     return [*list_unread_actions(run, step), *(f"{path}/{verb}" for verb in verbs)]
+
+
+async def _find_undo_refusal(context: Context, run: RunDetail, undo: Step) -> str | None:
+    request = RerunRequest(undo.step_id)
+    try:
+        await rerun.check_rerun(context.access.conn, context.access.workspace_id, run.id, request)
+    except Refused as error:
+        return error.detail
+    return None
 
 
 def _is_correctable(run: RunDetail, step: Step) -> bool:
@@ -289,7 +304,7 @@ async def _confirm(
             return Done(result.warning, f"/runs/{run_id}")
         return Done(message, f"/runs/{run_id}")
 
-    text = f"{verb} the step {step_id} of “{run.name}”? {consequence}"
+    text = f"{verb} the step {step_id} of {name_run(run)}? {consequence}"
     if step.tool_id != WorkflowTool.APPROVAL:
         return Form(text, submit)
     facts, _ = await _describe_approval(context, run, step_id)
@@ -321,6 +336,11 @@ async def _describe_approval(context: Context, run: RunDetail, step_id: str) -> 
         facts["A refusal runs"] = Mono(", ".join(step.step_id for step in approval.refusal_steps))
     results = {each.step_id: each.result for each in approval.results}
     return Facts(facts, "What this approval covers"), await list_large_values(context, run.id, results)
+
+
+def name_run(run: RunDetail) -> str:
+    """Name a run in a dialog. Only its key tells it from the other runs of its workflow."""
+    return f"“{run.name}” (key {run.key})" if run.key else f"“{run.name}”"
 
 
 def get_principal(run: RunDetail) -> str | None:
@@ -368,7 +388,7 @@ async def cancel_step(context: Context, run_id: UUID, step_id: str) -> Form:
         result = await rest.cancel_step(context.access, run_id, step_id, request)
         return Done(f"Step cancelled. {result.continues or ''}".rstrip(), f"/runs/{run_id}")
 
-    text = f"Cancel the step {step_id} of “{run.name}”? This cannot be undone."
+    text = f"Cancel the step {step_id} of {name_run(run)}? This cannot be undone."
     return Form(text, submit, plan=partial(rest.preview_cancel_step, context.access, run_id, step_id))
 
 
@@ -411,7 +431,8 @@ async def signal_child(context: Context, run_id: UUID, step_id: str) -> Form:
         Field("key", "Message key", "A message with the same key counts once. A loop requires a key."),
     ]
     text = (
-        f"Send a signal to the child that the step {step_id} runs. It is kept until that child has started."
+        f"Send a signal to the child that the step {step_id} of {name_run(run)} runs. "
+        "It is kept until that child has started."
     )
     return Form(text, submit, model=_Signal, fields=fields, button="Send signal")
 
@@ -427,13 +448,13 @@ def _parse_value(field_name: str, text: str) -> object:
 
 @action("/runs/{run_id:uuid}/steps/{step_id}/settle", Permission.WORK_ITEMS_WRITE, "Settle")
 async def settle_undo(context: Context, run_id: UUID, step_id: str) -> Form:
-    await _get_step(context, run_id, step_id)
+    run, _ = await _get_step(context, run_id, step_id)
 
     async def submit(body: SettleStep) -> Done:
         await rest.settle_step(context.access, run_id, step_id, body)
         return Done("Undo settled.", f"/runs/{run_id}")
 
-    text = f"Settle the undo {step_id} without running it? Its step then counts as undone."
+    text = f"Settle the undo {step_id} of {name_run(run)} without running it? Its step then counts as undone."
     fields = [Field("reason", help="Why nothing is left to take back.")]
     plan = partial(rest.preview_settle, context.access, run_id, step_id, _UNEXPLAINED)
     return Form(text, submit, model=SettleStep, fields=fields, plan=plan)
@@ -441,13 +462,13 @@ async def settle_undo(context: Context, run_id: UUID, step_id: str) -> Form:
 
 @action("/runs/{run_id:uuid}/steps/{step_id}/discard", Permission.WORK_ITEMS_WRITE, "Discard unread signals")
 async def discard_unread(context: Context, run_id: UUID, step_id: str) -> Form:
-    await _get_step(context, run_id, step_id)
+    run, _ = await _get_step(context, run_id, step_id)
 
     async def submit(body: SettleStep) -> Done:
         await rest.settle_step(context.access, run_id, step_id, body)
         return Done("Unread signals discarded.", f"/runs/{run_id}")
 
-    text = f"Discard the signals for {step_id} that no run has read? They will not be compensated."
+    text = f"Discard the unread signals for {step_id} of {name_run(run)}? They will not be compensated."
     fields = [Field("reason", help="Why nobody needs them.")]
     plan = partial(rest.preview_settle, context.access, run_id, step_id, _UNEXPLAINED)
     return Form(text, submit, model=SettleStep, fields=fields, plan=plan)
@@ -486,7 +507,13 @@ async def record_outcome(context: Context, run_id: UUID, step_id: str) -> Form:
 
     fields = [
         Field("outcome"),
-        Field("result", help="If it took effect: what later steps get from it, as JSON.", default=""),
+        Field(
+            "result",
+            "Result, if it took effect",
+            "What its function would have returned, as JSON. Leave it empty only if that is None.",
+            kind="textarea",
+            default="",
+        ),
         *(
             [Field("job", "Element ID", "The ID of the element that you have checked, if there are several.")]
             if step.for_each
@@ -494,8 +521,9 @@ async def record_outcome(context: Context, run_id: UUID, step_id: str) -> Form:
         ),
         Field("reason", help="What you have found, and where."),
     ]
-    text = f"The pivot {step_id} may have taken effect. Ask the service that it calls, and record the answer."
+    pivot = f"pivot {step_id} of {name_run(run)}"
+    text = f"The {pivot} may have taken effect. Ask the service that it calls, and record the answer."
     if step.settlement and step_id not in run.unknown_pivots:
-        text = f"Correct the record of the pivot {step_id}, which was made by {step.settlement}"
+        text = f"Correct the record of the {pivot}, which was made by {step.settlement}"
         fields[0] = Field("outcome", choices={"took_effect": "Took effect"}, default="took_effect")
     return Form(text, submit, model=_RecordedOutcome, fields=fields, plan=plan, can_replan=True)

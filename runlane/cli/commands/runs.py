@@ -313,7 +313,7 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     if found["successor_id"]:
         fields.append(("RERUN AS", found["successor_id"]))
     if found.get("redone_by"):
-        fields.append(("REDONE BY", found["redone_by"]))
+        fields.append(("REPLACED BY", found["redone_by"]))
     fields += [(name.upper(), found[name]) for name in ("key", "timeout_s", "scheduled_at") if found[name]]
     fields += [
         (name.upper(), format_value(found["id"], found[name]))

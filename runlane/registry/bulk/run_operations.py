@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import CTE, case, delete, func, insert, literal, null, select, true, update
+from sqlalchemy import CTE, any_, case, delete, func, insert, literal, null, select, true, update
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
@@ -137,6 +137,29 @@ async def plan(
     if action is RunAction.RERUN_FAILED:  # A child runs its own undos.
         children = children.where(run.owed_undos.contained_by(run.held_undos))
     return RunOperationPlan(matched, await query.count(conn, children.subquery()), until)
+
+
+async def list_resumed_children(
+    conn: Connection, workspace_id: UUID, filters: RunFilter, limit: int
+) -> tuple[list[UUID], int]:
+    """Return the first descendants that `rerun_failed` resumes, and their number. They need not match."""
+    matches = (await _select_matches(conn, workspace_id, RunAction.RERUN_FAILED, filters)).subquery()
+    run = job_histories.alias("resumed").c
+    goes_on = select(*run["id", "earlier_runs", "parent_id"]).where(
+        run.workspace_id == workspace_id,
+        run.closed_at.is_not(None),
+        func.num_nonnulls(run.successor_id, run.redone_by, run.next_id) == 0,
+        run.owed_undos.contained_by(run.held_undos),
+    )
+    roots = goes_on.where(run.id.in_(select(matches.c.id)), run.parent_id.is_(None))
+    family = roots.cte("family", recursive=True)
+    is_child = run.parent_id == any_(func.array_append(family.c.earlier_runs, family.c.id))
+    children = goes_on.where(is_child, run.status != RunStatus.COMPLETED).correlate(family)
+    below = children.suffix_with(AS_LOOKUP).lateral()
+    family = family.union_all(select(*below.c).select_from(family.join(below, true())))
+    found = select(family.c.id, func.count().over()).where(family.c.parent_id.is_not(None))
+    rows = await query.fetch_records(conn, found.order_by(family.c.id).limit(limit))
+    return [row[0] for row in rows], rows[0][1] if rows else 0
 
 
 async def begin(

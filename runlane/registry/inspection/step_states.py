@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The queries behind `lifecycle.status_text`. Any number of runs takes at most seven."""
+"""The queries behind `lifecycle.status_text`. Their number does not depend on that of the runs."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -19,13 +19,14 @@ from runlane.registry.lifecycle.run_links import find_unsettled_children
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.status_text import JobState, RunState, StepState
 from runlane.registry.policies.pauses import is_paused_sql
+from runlane.registry.runs.run_states import load_runs
 from runlane.registry.runs.sent_values import OWN_STEP
 from runlane.work.kinds import AnyKind
 from runlane.work.model import AttemptOutcome
 from runlane.work.queries import WaitExplanation, explain_waits
 from runlane.work.registry import load_kinds
 from runlane.work.states import WorkStatus, count_attempts_sql, is_snoozed_sql
-from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, Condition, WorkflowTool
+from runlane_sdk._engine.step_graph import WORKFLOW_TOOLSET, Condition, WorkflowTool, is_past_pivot
 
 BY_ATTENTION: Final = f"""
   (j.{LIVE_JOB} AND j.failures > 0 AND j.due_at > statement_timestamp()) DESC, j.status = {FAILED} DESC,
@@ -159,6 +160,10 @@ async def load_run_states(
         steps[row["run_id"]].append(_build_step(row, jobs.get(row["job_id"])))
     parents = {row["run_id"]: row["earlier_runs"] for row in rows if row["tool_id"] == WorkflowTool.CHILD}
     unsettled = await find_unsettled_children(conn, workspace_id, parents)
+    # Only a person's record can leave undos held although no pivot has taken effect.
+    recorded = list({row["run_id"] for row in rows if row["held_undos"] and row["settlement"]})
+    loaded = await load_runs(conn, recorded) if recorded else {}
+    before_pivot = {run_id for run_id, run in loaded.items() if not is_past_pivot(run.state.steps)}
     states = {
         run_id: RunState(
             RunStatus(row["run_status"]),
@@ -169,6 +174,7 @@ async def load_run_states(
             is_redone=row["redone_by"] is not None,
             held_undos=row["held_undos"],
             unknown_pivots=row["unknown_pivots"],
+            is_past_pivot=run_id not in before_pivot,
             cancellation=row["cancellation"],
             has_next=row["next_id"] is not None,
             is_chain_cancelled=row["is_chain_cancelled"],
@@ -248,6 +254,7 @@ def _build_job(row: Record, kinds: Mapping[str, AnyKind], wait: WaitExplanation)
         attempt=row["attempt"],
         lost_attempt=row["lost_attempt"],
         failures=row["failures"],
+        reason=row["reason"],
         error=summarize_error(row["error"] or reason or ""),
         decision=row["decision"],
         child_id=row["child_id"],

@@ -18,6 +18,7 @@ from runlane.registry.lifecycle.blocked_reasons import BlockCode, BlockedReason
 from runlane.registry.lifecycle.pending_reason import format_time
 from runlane.registry.lifecycle.run_links import UnsettledChild
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
+from runlane_sdk._engine.job_specs import OUTCOME_UNKNOWN
 from runlane_sdk._engine.step_graph import (
     UNSUCCESSFUL,
     WORKFLOW_TOOLS,
@@ -90,6 +91,7 @@ class JobState:
     snoozes: int = 0
     is_snoozed: bool = False
     """Whether its task has not been called since its latest snooze."""
+    reason: str | None = None
     error: str = ""
     """One line: the latest error, or why it was skipped or cancelled."""
     warning: str | None = None
@@ -173,6 +175,8 @@ class RunState:
     """Whether retention has deleted its steps."""
     held_undos: Sequence[str] = ()
     unknown_pivots: Sequence[str] = ()
+    is_past_pivot: bool = True
+    """If it has `held_undos`, whether a pivot has taken effect or may have."""
     cancellation: CancelOutcome | None = None
     has_next: bool = False
     """Whether it has started the next run of its chain."""
@@ -188,7 +192,7 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
     """Return the step that needs attention most, and the run's sentence, which has that step's."""
     step_id, text = _describe_own_steps(run)
     if run.is_redone:
-        text += " A newer run has redone its work."
+        text += " A newer run replaces it; see that run for the outcome."
     if (child := run.unsettled_child) and not child.is_owing:
         text += f" Child workflow {child.id} needs a decision, because of its irreversible step (pivot)."
     elif child:
@@ -222,7 +226,9 @@ def _describe_own_steps(run: RunState) -> tuple[str | None, str]:
     current = min(notable, key=lambda step: (order.index(lines[step.step_id].status), step.job is None))
     step_id = current.step_id
     parts = [run.failure, f"Step {step_id}: {lines[step_id].text}"]
-    if failed := [s.step_id for s in notable if s.status is StepStatus.FAILED and s is not current]:
+    settled = [s.step_id for s in run.steps if s.undoes and s.settlement and s is not current]
+    failed = [s.step_id for s in notable if s.status is StepStatus.FAILED and s is not current]
+    if failed := [name for name in failed if name not in settled]:
         label = "Also failed" if current.status is StepStatus.FAILED else "Failed earlier"
         parts.append(f"{label}: {_join(failed)}.")
     if others := [s.step_id for s in notable if s.status is StepStatus.RUNNING and s is not current]:
@@ -230,19 +236,21 @@ def _describe_own_steps(run: RunState) -> tuple[str | None, str]:
     undos = {
         s.undoes: s
         for s in run.steps
-        if s.undoes and not s.is_partial and (s.status is StepStatus.COMPLETED or s.settlement)
-        if not s.is_too_early
+        if s.undoes and not s.is_partial and s.status is StepStatus.COMPLETED
+        if not (s.is_too_early or s.settlement)
     }
     undos.pop(step_id, None)
     if undone := [name for name, undo in undos.items() if not undo.had_nothing_to_undo]:
         parts.append(f"Compensated steps: {_join(undone)}.")
     parts += [_describe_skipped_undo(undo) for undo in undos.values() if undo.had_nothing_to_undo]
+    if settled:
+        parts.append(f"Compensation resolved manually: {_join(settled)}.")
     if run.held_undos and run.is_redone:
         parts.append(f"Compensation is on hold ({_join(run.held_undos)}). Run it, or settle it manually.")
     elif run.held_undos:
         parts.append(
-            f"Compensation is on hold ({_join(run.held_undos)}) because the run reached an irreversible "
-            "step (pivot). Rerun from the failed step to continue, or from an undo step to compensate."
+            f"Compensation is on hold ({_join(run.held_undos)}) {_explain_held_undos(run)}. "
+            "Rerun from the failed step to continue, or from an undo step to compensate."
         )
     if run.cancellation:
         parts.append(_CANCELLATIONS[run.cancellation])
@@ -251,6 +259,12 @@ def _describe_own_steps(run: RunState) -> tuple[str | None, str]:
     if run.has_successor:
         parts.append("This run has been rerun; see the newer run for the outcome.")
     return step_id, " ".join(filter(None, parts))
+
+
+def _explain_held_undos(run: RunState) -> str:
+    if run.is_past_pivot:
+        return "because the run reached an irreversible step (pivot)"
+    return "until you decide, now that the pivot is recorded as having had no effect"
 
 
 def _describe_hold(reason: BlockedReason) -> str:
@@ -290,18 +304,18 @@ def describe_step(step: StepState, run: RunState) -> StatusLine:
         return StatusLine(DisplayStatus.OUTCOME_UNKNOWN, text)
     if step.step_id in run.held_undos:
         text = (
-            "On hold because the run reached an irreversible step (pivot). Run this step only if you "
+            f"On hold {_explain_held_undos(run)}. Run this step only if you "
             f"still want to compensate {step.undoes}."
         )
         return StatusLine(DisplayStatus.UNDO_HELD, text)
     if step.is_too_early:
         return _describe_premature_undo(step, run)
     if step.step_id in run.owed_undos and step.status in UNSUCCESSFUL:
-        return StatusLine(
-            DisplayStatus.UNDO_OWED,
-            f"{line.text} Step {step.undoes} still needs compensation: rerun this step, or settle it "
-            "manually.",
-        )
+        remedy = "rerun this step, or settle it manually"
+        if step.job and step.job.reason == OUTCOME_UNKNOWN:  # A rerun may be refused for lack of a result.
+            remedy = "check what it did, and then resolve this step"
+        text = f"{line.text} Step {step.undoes} still needs compensation: {remedy}."
+        return StatusLine(DisplayStatus.UNDO_OWED, text)
     undo = run.find_undo(step.step_id)
     if undo is None or not (step.has_started or undo.has_started or undo.step_id in run.owed_undos):
         return line

@@ -156,7 +156,7 @@ def _describe_cancellation(plan: CancelPlan) -> str:
     elif plan.action is CancelAction.REFUSE:
         text = "It is too late to cancel this run, so it goes on."
     elif plan.clean_up:
-        text = f"The run ends after its clean-up steps: {', '.join(plan.clean_up)}."
+        text = "The run ends after the steps below."
     else:
         text = "The run is cancelled."
     if plan.stops_chain:

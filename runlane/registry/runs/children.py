@@ -15,10 +15,11 @@ from uuid import UUID
 from sqlalchemy import select
 
 from runlane.bridge.bus.audit import AuditContext
-from runlane.core.errors import Invalid, Refused
+from runlane.core.errors import Conflict, Invalid, Refused
 from runlane.core.validation import raising_invalid
 from runlane.db import parking, query
 from runlane.db.connection import Connection, Record
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import job_histories
 from runlane.registry.compatibility.child_workflows import find_in_release, select_release
 from runlane.registry.compatibility.step_fit import declare
@@ -35,8 +36,16 @@ from runlane.registry.jobs.workflow_jobs import RECORDED, JobEnding, end_jobs, s
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.limits import TOO_MANY_OPEN
 from runlane.registry.lifecycle.run_links import IS_LAST
-from runlane.registry.lifecycle.states import JobStatus
-from runlane.registry.runs import cancel, child_keys, child_signals, input_validation, rerun, start
+from runlane.registry.lifecycle.states import RUNS, JobStatus, RunStatus
+from runlane.registry.runs import (
+    cancel,
+    child_keys,
+    child_signals,
+    input_validation,
+    redone_runs,
+    rerun,
+    start,
+)
 from runlane.registry.runs.lookups import LockedRun, find_writer, load_input, lock_run, read_result
 from runlane.registry.runs.start import KeyTaken, RunLinks
 from runlane.work import large_values
@@ -82,7 +91,8 @@ FROM workspaces WHERE id = $1
 """
 
 # By element, the latest job that has had a child, unless the step's effect is to be repeated with new keys.
-# A job with a result that a person has recorded has no child.
+# A job with a result that a person has recorded has no child. A child that a person has replaced counts with
+# any keys, unless it shares that replacement with its parent.
 _EARLIER_JOBS: Final = f"""
 SELECT DISTINCT ON (1) coalesce(e.spec ->> 'identity', '') AS identity, e.status, e.reason, e.result::text,
   e.snapshot, e.child_id, e.is_outcome_unknown, coalesce(e.release, h.release) AS release,
@@ -91,16 +101,23 @@ SELECT DISTINCT ON (1) coalesce(e.spec ->> 'identity', '') AS identity, e.status
   e.spec ? '{LACKS_RESULT}' AS lacks_result,
   (SELECT input_digest FROM job_histories WHERE id = e.child_id) AS input_digest,
   (SELECT coalesce(key_seed, id) FROM job_histories WHERE id = e.child_id) AS key_seed,
-  (SELECT id FROM job_histories WHERE parent_id = e.run_id AND parent_job_id = e.id AND {IS_LAST}) AS last_id
+  last.id AS last_id, last.replacement_id
 FROM run_steps s
 JOIN run_steps earlier ON earlier.run_id = ANY ($3::uuid[]) AND earlier.step_id = s.step_id
 JOIN jobs e ON e.run_id = earlier.run_id AND e.step_id = earlier.step_id
 JOIN job_histories h ON h.id = e.run_id
+LEFT JOIN LATERAL (
+  SELECT id, CASE WHEN redone_by IS NOT NULL AND NOT EXISTS (
+    SELECT FROM job_histories WHERE id = ANY ($3::uuid[]) AND redone_by = child.redone_by {AS_LOOKUP}
+  ) THEN redone_by END AS replacement_id
+  FROM job_histories child WHERE parent_id = e.run_id AND parent_job_id = e.id AND {IS_LAST} {AS_LOOKUP}
+) last ON true
 WHERE s.run_id = $1 AND s.step_id = $2 AND e.completed_at IS NOT NULL
   AND (e.child_id IS NOT NULL OR e.cause = '{RECORDED}') AND NOT {child_jobs.is_reuse_sql("e")}
   AND coalesce(e.spec ->> 'identity', '') = ANY ($4::text[])
   AND (coalesce(earlier.key_seed, earlier.run_id) = coalesce(s.key_seed, s.run_id)
-       OR e.run_id = ANY (s.resumes) AND e.status = '{JobStatus.COMPLETED}')
+       OR e.run_id = ANY (s.resumes) AND e.status = '{JobStatus.COMPLETED}'
+       OR last.replacement_id IS NOT NULL AND e.status <> '{JobStatus.COMPLETED}')
 ORDER BY 1, e.id DESC
 """
 
@@ -283,6 +300,9 @@ class _Starter:
             kept = {name: earlier[name] for name in ("result", "snapshot", "release")}
             await end_jobs(self._conn, [JobEnding(job["id"], **kept)])
             return None
+        if earlier and earlier["replacement_id"]:
+            await self._take_replacement(job["id"], earlier["replacement_id"])
+            return None
         latest = await child_keys.load_latest(
             self._conn, self._parent, found.definition, given.values, needs_result=bool(self._options.result)
         )
@@ -295,6 +315,19 @@ class _Starter:
             await child_keys.reuse_result(self._conn, self._parent, self._step.step_id, job["id"], latest.id)
             return None
         return await self._start_run(found, given, links)
+
+    async def _take_replacement(self, job_id: UUID, run_id: UUID) -> None:
+        """End a job with the result of the run that replaces its child. Raise `KeyTaken` if that is open."""
+        run = await redone_runs.lock_replacement(self._conn, self._parent.workspace_id, run_id)
+        if run.status not in RUNS.terminal:
+            raise KeyTaken(run.id, run.key or "")
+        subject = f"Run '{run.id}' replaces this child"
+        if run.status is not RunStatus.COMPLETED or await child_jobs.load_outcome(self._conn, run.id):
+            detail = f"{subject}, and has not completed. Rerun or correct it, and then rerun this parent."
+            raise Conflict(detail, code="run.has_successor")
+        if self._options.result and run.jobs_pruned_at:
+            raise Conflict(f"{subject}, but its result has expired. Start a new run.", code="run.pruned")
+        await child_keys.reuse_result(self._conn, self._parent, self._step.step_id, job_id, run.id)
 
     async def _has_same_input(self, earlier: Record, given: PassedInput, links: RunLinks) -> bool:
         """Return whether an earlier child had this input. Its version may have had other defaults."""

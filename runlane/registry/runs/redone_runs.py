@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Links an ended run to a newer one that has redone its work without being its rerun.
+"""Links an ended run to a newer one that replaces it without being its rerun.
 
 The run then leaves the lists of failures, and bulk reruns skip it. Unlike a rerun, the newer run takes over
 no debts: an owed undo, an unknown pivot and unread signals stay with the older run, which stays listed.
+The parent of a replaced child takes the replacement's result when it is rerun.
 """
 
 from typing import Final
@@ -26,7 +27,7 @@ WITH RECURSIVE family AS (
   UNION
   SELECT h.id, h.earlier_runs FROM family f JOIN job_histories h ON h.parent_id = ANY (f.earlier_runs || f.id)
   WHERE h.workspace_id = $1 AND h.status <> '{RunStatus.COMPLETED}' AND h.closed_at IS NOT NULL
-    AND h.successor_id IS NULL)
+    AND h.successor_id IS NULL AND h.redone_by IS NULL)
 UPDATE job_histories SET redone_by = $3 WHERE id = ANY (ARRAY(SELECT id FROM family))
 """
 
@@ -49,19 +50,36 @@ def check_correctable(run: LockedRun) -> None:
     with raising_refused():
         require_rerunnable(run.id, run.successor_id, has_ended=run.status in RUNS.terminal)
     if run.redone_by:
-        detail = f"Run '{run.id}' has already been redone. Correct the newer run '{run.redone_by}' instead."
+        detail = f"Run '{run.id}' has already been replaced. Correct the newer run '{run.redone_by}' instead."
         raise Conflict(detail, code="run.has_successor")
-    if run.parent_id:
-        detail = f"Run '{run.id}' is a child, which a rerun of its parent resumes. Correct '{run.parent_id}'."
-        raise Conflict(detail, code="run.is_child")
     if run.next_id:
         detail = f"Run '{run.id}' has started the next run of its chain. Correct the last one."
         raise Conflict(detail, code="run.has_next")
 
 
-async def lock_correctable(conn: Connection, workspace_id: UUID, run_id: UUID) -> None:
-    """Lock a run before its correction starts. Raises `run.not_found`, and as `check_correctable` does."""
-    check_correctable(await lock_run(conn, workspace_id, run_id))
+async def lock_correctable(conn: Connection, workspace_id: UUID, run_id: UUID, workflow: str) -> None:
+    """Lock a run before a run of `workflow` starts as its correction.
+
+    Raises:
+        NotFound: `run.not_found`.
+        Conflict: Those of `check_correctable`; `run.is_child` if it is a child of another workflow.
+    """
+    run = await lock_run(conn, workspace_id, run_id)
+    check_correctable(run)
+    if run.parent_id and run.definition["name"] != workflow:
+        detail = (
+            f"Run '{run.id}' is a child, and its parent needs the result of {run.definition['name']!r}. "
+            f"Start that workflow, or correct the parent '{run.parent_id}'."
+        )
+        raise Conflict(detail, code="run.is_child")
+
+
+async def lock_replacement(conn: Connection, workspace_id: UUID, run_id: UUID) -> LockedRun:
+    """Follow a correction through its own reruns, corrections and iterations, and lock the last run."""
+    run = await lock_run(conn, workspace_id, run_id)
+    while later_id := run.successor_id or run.redone_by or run.next_id:
+        run = await lock_run(conn, workspace_id, later_id)
+    return run
 
 
 async def mark_corrected(
@@ -82,7 +100,7 @@ def require_not_redone(run: LockedRun) -> None:
     """Raise `run.has_newer`, which a person can overrule for a single run."""
     if run.redone_by:
         detail = (
-            f"Run '{run.id}' has been redone by run '{run.redone_by}', so a rerun may do its work twice. If "
-            "you mean to, rerun this run alone and confirm that, for example with `--yes`."
+            f"Run '{run.id}' has been replaced by run '{run.redone_by}', so a rerun may do its work twice. "
+            "If you mean to, rerun this run alone and confirm that, for example with `--yes`."
         )
         raise Conflict(detail, code=HAS_NEWER)

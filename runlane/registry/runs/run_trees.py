@@ -133,7 +133,11 @@ class _Loader:
         where = self._workspace_id, parent.earlier_runs, step.step_id
         elements = [row[0] for row in await conn.fetch(_EARLIER_ELEMENTS, *where)]
         earlier = await children.find_earlier_jobs(conn, parent, step.step_id, elements) if elements else {}
-        unfinished = [job["last_id"] for job in earlier.values() if job["status"] != JobStatus.COMPLETED]
+        unfinished = [
+            job["last_id"]
+            for job in earlier.values()
+            if job["status"] != JobStatus.COMPLETED and not job["replacement_id"]
+        ]
         trees = []
         for (child_id,) in await conn.fetch(_BY_INTEREST, self._workspace_id, unfinished):
             if self._resumes_left:

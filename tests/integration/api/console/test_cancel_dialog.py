@@ -13,7 +13,7 @@ pytestmark = pytest.mark.integration
 
 PIVOT: Final = {"pivot": True}
 CHILD: Final = {"run": "child", "needs": ["charge"], "config": {"workflow": "shipment"}}
-REFUND: Final = "clean-up steps: refund"
+REFUND: Final = "Compensation runs refund"
 
 
 @pytest.fixture(params=[echo("charge") | PIVOT, CHILD], ids=["task", "child"])
@@ -46,6 +46,7 @@ async def test_refund_is_announced_before_the_pivot_starts(
     text = await read_dialog(console, flow)
 
     assert REFUND in text
+    assert text.count("refund") == 1
     assert "too late" not in text
     answer = await cancel(flow)
     assert (answer["outcome"], answer["clean_up"]) == ("cancelled", ["refund"])

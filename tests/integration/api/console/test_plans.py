@@ -1,5 +1,6 @@
 """The API, the dialogs and the CLI show one plan, and ask again only if an action would do more."""
 
+import re
 from typing import Any, Final
 from uuid import UUID
 
@@ -396,3 +397,231 @@ async def test_scan_is_redone_once_its_last_failed_job_is_retried(flow: Flow, co
 
     assert (await flow.runs.get(flow.id))["redone_by"] == retry["run_id"]
     await flow.runs.api.pool.execute("DELETE FROM job_histories WHERE id = $1", flow.id)
+
+
+async def fail_keyed_children(flow: Flow) -> list[Any]:
+    """Return the children A and B of a failed parent."""
+    await flow.save("mail", {"send": echo()}, inputs={"to": "string"}, key={"input": "to"})
+    await flow.start(list=echo(), kids=call("mail") | {"needs": ["list"], "for_each": "list"})
+    await flow.complete(result=[{"to": "A"}, {"to": "B"}])
+    for item in await flow.claim():
+        await flow.queue.fail(item.ref, reason="timeout")
+    return sorted(await flow.list_runs(parent=flow.id), key=lambda run: run["key"])
+
+
+async def edit_child(flow: Flow, console: ConsoleClient, child: Any, **values: str) -> str:
+    started = await console.submit(f"/runs/{child['id']}/edit", values)
+    assert started.status_code == 200, text_of(started)
+    flow.others.append(started.url.path.rpartition("/")[2])
+    return flow.others[-1]
+
+
+async def continue_parent(flow: Flow, console: ConsoleClient, **values: str) -> list[str]:
+    """Rerun the parent from its failure, and return the keys of the children that this starts."""
+    started = await console.submit(f"/runs/{flow.id}/rerun-failed", values)
+    assert started.status_code == 200, text_of(started)
+    flow.id = started.url.path.rpartition("/")[2]
+    return sorted(run["key"] for run in await flow.list_runs(parent=flow.id))
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+async def test_parent_takes_the_result_of_a_replaced_child_and_resumes_the_other(
+    flow: Flow, console: ConsoleClient, is_open: bool
+) -> None:
+    first, second = await fail_keyed_children(flow)
+    await edit_child(flow, console, first)
+    (replacing,) = await flow.claim()
+    if not is_open:
+        await flow.queue.complete(replacing.ref)
+
+    assert await list_ids(flow, status="failed", was_rerun="false", workflow="mail") == [second["id"]]
+    assert not select(await console.open(f"/runs/{flow.id}/rerun-failed"), "[name=confirmed]")
+    assert await continue_parent(flow, console) == ["mail/B"]
+    assert len(await flow.complete()) == 1
+    if is_open:
+        assert await flow.state() == ("running", [])
+        await flow.queue.complete(replacing.ref)
+    assert await flow.state() == ("completed", [])
+    await flow.rerun()
+    await flow.complete(result=[{"to": "A"}, {"to": "B"}])
+    assert [run["key"] for run in await flow.list_runs(parent=flow.id)] == ["mail/B"]
+
+
+async def test_failed_replacement_is_not_taken_for_done(flow: Flow, console: ConsoleClient) -> None:
+    first, _ = await fail_keyed_children(flow)
+    replacement = await edit_child(flow, console, first)
+    await flow.crash()
+    await flow.advance()
+
+    text = text_of(await console.open(f"/runs/{first['id']}"))
+    assert ("A newer run replaces it" in text, "redone" in text.lower()) == (True, False)
+    assert await continue_parent(flow, console) == ["mail/B"]
+    await flow.complete()
+    assert await flow.state() == ("failed", [])
+    assert f"Run '{replacement}' replaces this child" in (await flow.runs.get(flow.id))["status_text"]
+
+    flow.others.append((await flow.runs.post(f"runs/{replacement}/rerun", failed=True))["run_id"])
+    await flow.complete()
+    await flow.advance()
+    assert await continue_parent(flow, console) == []
+    assert await flow.state() == ("completed", [])
+
+
+async def test_child_with_a_newer_run_is_repeated_only_when_confirmed(
+    flow: Flow, console: ConsoleClient
+) -> None:
+    first, _ = await fail_keyed_children(flow)
+    await edit_child(flow, console, first, is_correction="")
+    await flow.complete()
+    await flow.advance()
+
+    refused = await console.submit(f"/runs/{flow.id}/rerun-failed")
+
+    assert (refused.status_code, "--yes" in text_of(refused)) == (409, False)
+    assert ("mail/A" in text_of(refused, ".preview"), "mail/B" in text_of(refused)) == (True, False)
+    assert await continue_parent(flow, console, confirmed="true") == ["mail/A", "mail/B"]
+
+
+async def test_correction_of_a_parent_replaces_none_of_its_children(
+    flow: Flow, console: ConsoleClient
+) -> None:
+    first, _ = await fail_keyed_children(flow)
+    await flow.save("other", {"wait": {"run": "approval"}})
+    wrong = await flow.runs.caller.http.post(
+        "/v1/runs", json={"definition": "other", "corrects": first["id"]}
+    )
+    assert_problem(wrong, 409, "run.is_child")
+
+    await flow.runs.post("runs", definition="other", corrects=flow.id)
+
+    assert await continue_parent(flow, console, confirmed="true") == ["mail/A", "mail/B"]
+
+
+async def test_bulk_rerun_shows_the_siblings_that_it_resumes(flow: Flow, console: ConsoleClient) -> None:
+    await lose_pivot(flow, in_child=True)  # Its child is no sibling.
+    first, second = await fail_keyed_children(flow)
+    path = "/runs/rerun-all-failed?search=mail/A"
+
+    dialog = await console.open(path)
+    await edit_child(flow, console, second)
+    later = await console.open(path)
+
+    assert "This resumes 2 child runs" in text_of(dialog)
+    assert {f"/runs/{first['id']}", f"/runs/{second['id']}"} <= set(links_of(dialog, ".preview a"))
+    assert ("This resumes 1 child run" in text_of(later), "mail/B" in text_of(later)) == (True, False)
+
+
+async def test_bulk_rerun_by_filter_leaves_out_a_replaced_run(flow: Flow) -> None:
+    await fail_mail(flow)
+    replaced = flow.id
+    await fail_mail(flow)
+    await flow.runs.post("runs", definition="mail", input={"to": "bob"}, corrects=replaced)
+
+    bulk = await flow.runs.post("run-operations", action="rerun_failed", filter={"workflow": "mail"})
+
+    assert (bulk["matched"], bulk["changed"], bulk["skipped"]) == (1, 1, 0)
+    assert (await flow.runs.get(flow.id))["successor_id"]
+
+
+async def test_running_all_again_says_that_it_skips_a_completed_pivot(
+    flow: Flow, console: ConsoleClient
+) -> None:
+    await charge_keyed_order(flow)
+    await flow.complete()
+    await flow.complete()
+    await flow.advance()
+
+    dialog = await console.open("/runs/rerun-all?workflow=order")
+
+    assert "past an irreversible step (pivot) is skipped and listed" in text_of(dialog)
+    assert "Skipped 1" in text_of(await console.submit(dialog))
+
+
+@pytest.mark.parametrize("in_child", [False, True])
+@pytest.mark.parametrize("took_effect", [False, True])
+async def test_held_compensation_follows_the_record_of_its_pivot(
+    flow: Flow, console: ConsoleClient, took_effect: bool, in_child: bool
+) -> None:
+    await lose_pivot(flow, in_child=in_child)
+    (run_id,) = await list_ids(flow, has_unknown_pivot="true")
+    assert "Result, if it took effect" in (
+        dialog := text_of(await console.open(f"/runs/{run_id}/steps/ship/record"))
+    )
+    assert "(optional)" not in dialog
+
+    await flow.runs.post(f"runs/{run_id}/steps/ship/settle", took_effect=took_effect, **RECORD)
+
+    text = text_of(await console.open(f"/runs/{run_id}"))
+    assert ("reached an irreversible step" in text, "had no effect. R" in text) == (
+        took_effect,
+        not took_effect,
+    )
+
+
+async def test_settled_compensation_is_neither_failed_nor_done(flow: Flow) -> None:
+    steps = {"release": echo() | {"undoes": "reserve"}, "refund": ORDER["refund"]}
+    await flow.start(reserve=echo(), charge=echo("reserve"), pack=echo("charge"), **steps)
+    await flow.complete()
+    await flow.complete()
+    await flow.crash()
+    await flow.crash()
+    await flow.complete()
+    await flow.advance()
+
+    await flow.post("steps/refund/settle", **RECORD)
+
+    text = (await flow.runs.get(flow.id))["status_text"]
+    assert text.endswith("Compensated steps: reserve. Compensation resolved manually: refund.")
+    assert "Also failed" not in text
+
+
+@pytest.mark.parametrize("is_past_pivot", [False, True])
+async def test_editing_a_run_past_its_pivot_needs_a_confirmation(
+    flow: Flow, console: ConsoleClient, is_past_pivot: bool
+) -> None:
+    await charge_keyed_order(flow)
+    if is_past_pivot:
+        await flow.complete()
+        await flow.crash()
+    else:
+        await flow.post("cancel")
+        await flow.complete()
+    await flow.advance()
+
+    dialog = await console.open(f"/runs/{flow.id}/edit")
+
+    repeated = text_of(dialog, ".preview").partition("or may have: ")[2]
+    assert sorted(re.findall(r"\w+", repeated)) == (["charge", "mail", "ship"] if is_past_pivot else [])
+    if is_past_pivot:
+        assert (await console.submit(dialog)).status_code == 422
+    assert (await console.submit(dialog, {"repeats_pivots": "true"} if is_past_pivot else {})).is_success
+
+
+async def test_dialogs_name_the_key_of_their_run(flow: Flow, console: ConsoleClient) -> None:
+    await charge_keyed_order(flow)
+
+    for verb in ("cancel", "pause", "steps/ship/cancel", "steps/ship/retry"):
+        assert "“order” (key order/7)" in text_of(await console.open(f"/runs/{flow.id}/{verb}"))
+
+
+@pytest.mark.parametrize("rows", [10, 30_000])
+async def test_result_that_is_cut_off_can_be_downloaded(
+    flow: Flow, console: ConsoleClient, rows: int
+) -> None:
+    result = "row " * rows + "the end"
+    await flow.start(report=echo())
+    await flow.complete(result=result)
+    await flow.advance()
+
+    links = links_of(await console.open(f"/runs/{flow.id}"), "a[download]")
+
+    assert [(await console.http.get(link)).text for link in links] == ([result] if rows > 10 else [])
+
+
+async def test_delivery_names_its_run(flow: Flow, console: ConsoleClient, ids: dict[str, str]) -> None:
+    await charge_keyed_order(flow)
+    await flow.runs.api.pool.execute("UPDATE deliveries SET subject = $1", f"run/{flow.id}/ship")
+
+    page = await console.open(f"/integrations/{ids['integration_id']}")
+
+    assert ("order 7" in text_of(page, "table"), f"/runs/{flow.id}" in links_of(page)) == (True, True)

@@ -72,7 +72,7 @@ async def test_member_starts_refuses_reruns_and_approves_a_release(
         assert text_of(page, ".step .primary") == "Approve"
         assert "Approve" not in text_of(await analyst.open(path), ".actions")
         assert "unlock Not started if: always" in text_of(page, ".graph text")
-        assert "clean-up steps: unlock" in text_of(await console.open(f"{path}/cancel"))
+        assert "Runs unlock" in text_of(await console.open(f"{path}/cancel"), ".plan")
         for client in (console, analyst):
             overview, inbox = await client.open("/"), text_of(await client.open("/notifications"))
             assert "Ship <b>it</b>?" in text_of(overview)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.api_harness import assert_problem
 from tests.support.cli import Terminal
-from tests.support.console.client import links_of, signed_in, text_of
+from tests.support.console.client import links_of, select, signed_in, text_of
 from tests.support.registry.deployments import Shop, change
 
 pytestmark = pytest.mark.integration
@@ -98,8 +98,78 @@ async def test_rollback_shows_its_plan_and_changes_nothing(shop: Shop, terminal:
     async with signed_in(shop.runs.api, shop.runs.caller.workspace_id, "admins") as console:
         dialog = await console.open("/workflows/rollback?application=shop&to=shop@1")
     assert "Cannot run on this release order/ship" in text_of(dialog, ".plan")
+    assert not select(dialog, "[name=application]:not([type=hidden]), [name=to]:not([type=hidden])")
     current = "SELECT name FROM workspace_releases WHERE current_since IS NOT NULL"
     assert await shop.pool.fetchval(current) == "shop@2"
     async with shop.runs.api.caller("theirs") as other:
         theirs = await other.http.post("/v1/releases/rollback/preview", json={"application": "shop"})
     assert_problem(theirs, 404, "release.not_found")
+
+
+UNSURE_CHARGE = """
+from pydantic import HttpUrl
+
+class Order(BaseModel):
+    callback: HttpUrl | None = None
+
+order = Workflow("order", Order)
+
+@order.step
+def reserve() -> str:
+    return "seat"
+
+@order.undo(reserve)
+def release(result: str) -> None:
+    note("release")
+
+@order.step(needs=[reserve], max_attempts=1)
+def charge() -> str:
+    raise RuntimeError("The bank hung up.")
+
+@order.undo(charge)
+def refund(result: str) -> None:
+    note("refund")
+"""
+
+
+async def test_undo_that_needs_a_missing_result_is_offered_only_once_it_accepts_none(shop: Shop) -> None:
+    await shop.serve("1", UNSURE_CHARGE)
+    run_id = await shop.start()
+    await shop.finish(run_id)
+    step = f"/runs/{run_id}/steps/refund"
+
+    async with signed_in(shop.runs.api, shop.runs.caller.workspace_id, "admins") as console:
+        page = await console.open(step)
+        refused = await shop.runs.caller.http.post(f"/v1/runs/{run_id}/rerun", json={"from_step": "refund"})
+        await shop.replace("2", change(UNSURE_CHARGE, ("refund(result: str)", "refund(result: str | None)")))
+        assert f"{step}/undo" in links_of(await console.open(step))
+        rerun = await console.submit(f"{step}/undo")
+
+    assert (f"{step}/undo" in links_of(page), f"{step}/settle" in links_of(page)) == (False, True)
+    assert "settle 'refund', or deploy a version whose parameter 'result' accepts None" in text_of(page)
+    assert "rerun this step" not in text_of(page)
+    assert_problem(refused, 409, "step.needs_result")
+    await shop.finish(rerun.url.path.rpartition("/")[2])
+    assert shop.effects == [["1", "release"], ["2", "refund"]]
+
+
+async def test_undo_that_takes_no_result_can_be_forced(shop: Shop) -> None:
+    await shop.serve("1", change(UNSURE_CHARGE, ("refund(result: str)", "refund()")))
+    run_id = await shop.start()
+    await shop.finish(run_id)
+
+    await shop.finish((await shop.runs.post(f"runs/{run_id}/rerun", from_step="refund"))["run_id"])
+
+    assert shop.effects == [["1", "release"], ["1", "refund"]]
+
+
+async def test_form_refuses_a_url_with_another_scheme(shop: Shop) -> None:
+    await shop.serve("1", UNSURE_CHARGE)
+    run_id = await shop.start(callback="HTTPS://shop.test/paid")
+    await shop.finish(run_id)
+
+    async with signed_in(shop.runs.api, shop.runs.caller.workspace_id, "admins") as console:
+        refused = await console.submit(f"/runs/{run_id}/edit", {"input_callback": "ftp://x"})
+
+    assert refused.status_code == 422
+    assert "schemes: ['http', 'https']" in text_of(refused, ".error")
