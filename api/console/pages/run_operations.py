@@ -107,7 +107,7 @@ async def _confirm_matching(context: Context, what: RunAction) -> Form:
 
 async def _preview_children(context: Context, what: RunAction, filters: RunFilter) -> Table | None:
     """List the children that the reruns of their parents resume, whether or not they match the filter."""
-    if what is not RunAction.RERUN_FAILED:
+    if what is not RunAction.RERUN_FAILED or not filters.lists_children:
         return None
     args = context.access.conn, context.access.workspace_id
     ids, total = await run_operations.list_resumed_children(*args, filters, _MAX_CHILDREN)
