@@ -575,7 +575,7 @@ def _describe_open_job(job: JobState) -> StatusLine:
         line = StatusLine(DisplayStatus.WAITING, f"Postponed until {format_time(job.due_at)}.", job.due_at)
     else:
         attempt = job.attempt if job.is_snoozed else job.attempt + 1
-        text = f"Attempt {attempt} is queued" if attempt > 1 and job.failures else "Queued"
+        text = f"Attempt {attempt} is queued" if attempt > 1 else "Queued"
         is_explained = job.warning or job.wait_reason
         if job.limits and not is_explained:
             text += f" until a worker is free and the step's limits allow it: {'; '.join(job.limits)}"
