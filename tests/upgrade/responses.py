@@ -32,7 +32,10 @@ _CHANGES = {
     ),
     "0.2.0": (r" status_text: ", r" steps \d+ result: None became '7.25'$"),
     "0.3.0": (r"(payload \w+|result|element_value): .*__runlane_type__.* became .*'snapshot'",),
-    "0.4.0": (r" gaps \d+ description: 'The task failed' became 'The function failed'$",),
+    "0.4.0": (
+        r" gaps \d+ description: 'The task failed' became 'The function failed'$",
+        r" status_text: '(?P<text>.* running) tasks succeed\.' became '(?P=text) attempts succeed\.'$",
+    ),
 }
 """Patterns of the differences that the changelog lists, by the last release that answered otherwise."""
 _TIME = re.compile(r"(\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d)")
