@@ -150,7 +150,7 @@ async def test_item_that_no_worker_can_run_says_so_and_waits(
     async with queue_worker(settings, **old):
         await until(lambda: pool.fetchval("SELECT refused_by FROM work_items"))
         found = await to_thread(client.get_item, sent.id)
-        assert "No running worker can parse" in str(found.warning)
+        assert "No running worker can read its arguments" in str(found.warning)
         assert "lang: Extra inputs" in str(found.last_error)
         with pytest.raises(ApiError, match="lang: No such field"):
             await to_thread(client.enqueue, "shop.welcome", {"user": 1, "lang": "de"})
