@@ -279,7 +279,7 @@ async def database(
     database_recycler: DatabaseRecycler, request: pytest.FixtureRequest
 ) -> AsyncIterator[Database]:
     """An empty, migrated database. Invariants are checked afterwards, unless marked `breaks_invariants`."""
-    yield await database_recycler.acquire()
+    yield await database_recycler.acquire(has_api="api" in request.fixturenames)
     is_exempt = request.node.get_closest_marker("breaks_invariants") is not None
     violations = await database_recycler.release(check_invariants=not is_exempt)
     with checking_invariants():

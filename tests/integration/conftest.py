@@ -20,6 +20,7 @@ from runlane.work.applications import register_kinds
 from tests.support.api_harness import ApiHarness, Caller, open_api, served
 from tests.support.bus.delivery_harness import DeliveryHarness, open_delivery_harness
 from tests.support.cli import Terminal
+from tests.support.databases import DatabaseRecycler
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.merge_harness import MergeHarness as MergeWorld
 from tests.support.registry.run_harness import RunHarness
@@ -38,11 +39,13 @@ def keep_silent_workers_online(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest_asyncio.fixture
-async def api(settings: Settings, pool: Pool, request: pytest.FixtureRequest) -> AsyncIterator[ApiHarness]:
+async def api(
+    settings: Settings, pool: Pool, database_recycler: DatabaseRecycler, request: pytest.FixtureRequest
+) -> AsyncIterator[ApiHarness]:
     """The API in this process. Temporal is unreachable unless the test is marked `api_with_temporal`."""
     if not request.node.get_closest_marker("api_with_temporal"):
         settings = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
-    async with open_api(settings, pool) as opened:
+    async with open_api(settings, pool, database_recycler) as opened:
         yield opened
 
 

@@ -1,9 +1,11 @@
 """An in-process API on the test's database, and authenticated clients."""
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass
+from typing import Any
+from unittest.mock import patch
 from uuid import UUID
 
 import httpx2
@@ -11,10 +13,11 @@ import uvicorn
 from fastapi import FastAPI
 
 from api.app import create_app, lifespan
-from runlane.db.connection import Pool
+from runlane.db.connection import Pool, open_pool
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import NewKey, check_pepper, create_key
 from runlane.workspaces.service import create_workspace
+from tests.support.databases import API_POOLS, DatabaseRecycler
 from tests.support.waiting import until
 
 _IDLE: list[FastAPI] = []
@@ -82,9 +85,34 @@ class ApiHarness:
 
 
 @asynccontextmanager
-async def open_api(settings: Settings, pool: Pool) -> AsyncIterator[ApiHarness]:
-    async with open_app(settings) as app:
+async def open_api(
+    settings: Settings, pool: Pool, recycler: DatabaseRecycler | None = None
+) -> AsyncIterator[ApiHarness]:
+    """With a recycler, the API borrows its database sessions instead of opening and closing them."""
+    async with AsyncExitStack() as stack:
+        with _borrowing_pools(recycler) if recycler else nullcontext():
+            app = await stack.enter_async_context(open_app(settings))
         yield ApiHarness(app, settings, pool)
+
+
+@contextmanager
+def _borrowing_pools(recycler: DatabaseRecycler) -> Iterator[None]:
+    borrowed = []
+    close = Pool.close
+
+    async def borrow(url: str, *, name: str, **options: Any) -> Pool:
+        if name not in API_POOLS:
+            return await open_pool(url, name=name, **options)
+        borrowed.append(await recycler.lend_pool(url, name=name, **options))
+        return borrowed[-1]
+
+    async def close_unless_borrowed(pool: Pool) -> None:
+        if pool not in borrowed:
+            await close(pool)
+
+    # The API looks `close` up while it starts. A test that calls it later gets the real one.
+    with patch("api.resources.open_pool", borrow), patch.object(Pool, "close", close_unless_borrowed):
+        yield
 
 
 @asynccontextmanager

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
 from io import BytesIO
-from typing import Final, Self
+from typing import Any, Final, Self
 from urllib.parse import urlsplit, urlunsplit
 from uuid import uuid4
 
@@ -25,6 +25,7 @@ from tests.support.waiting import WAIT_S, until
 
 MAX_REUSED_RELATION_BYTES: Final = 256 * 1024
 """Indexes do not shrink when rows are deleted, and their size affects query plans."""
+API_POOLS: Final = ("runlane-api", "runlane-api-system")
 
 _INVARIANTS: Final = [
     each for each in invariants.INVARIANTS if each.when is invariants.InvariantTiming.ALWAYS
@@ -135,6 +136,35 @@ class Database:
         )
 
 
+@dataclass(slots=True)
+class _KeptPool:
+    pool: Pool
+    options: Mapping[str, Any]
+    """The arguments of `open_pool`."""
+    pids: Sequence[int] = ()
+
+    async def reset(self) -> bool:
+        """Return the sessions to their initial state. Return False if the test has ended some of them."""
+        settings = {**SESSION_SETTINGS, **self.options.get("planner", {})}
+        if lock_timeout := self.options.get("lock_timeout"):
+            settings["lock_timeout"] = lock_timeout
+        reset = _RESET_SESSION + ";".join(f"SET {name} = '{value}'" for name, value in settings.items())
+        self.pids = pids = []
+        if self.pool.is_closing():
+            return False
+        await until(lambda: self.pool.get_idle_size() == self.pool.get_size(), poll_s=0.002)
+        try:
+            async with AsyncExitStack() as held:
+                for _ in range(self.pool.get_size()):
+                    conn = await held.enter_async_context(self.pool.acquire(timeout=WAIT_S))
+                    await conn.execute(reset)
+                    await register_codecs(conn)  # This also discards the prepared statements.
+                    pids.append(conn.get_server_pid())
+        except DRIVER_ERRORS:
+            return False
+        return len(pids) == self.pool.get_size() >= self.pool.get_min_size()
+
+
 class DatabaseRecycler:
     """Lends a database in the template's state to one test at a time.
 
@@ -149,8 +179,7 @@ class DatabaseRecycler:
         self._name = ""
         self._is_clean = False
         self._conn: asyncpg.Connection[asyncpg.Record] | None = None
-        self._pool: Pool | None = None
-        self._planner: Mapping[str, str] = {}
+        self._pools: dict[str, _KeptPool] = {}
         self._earlier_tasks: set[asyncio.Task[object]] = set()
         self._catalog_version: asyncpg.Record | None = None
         self._relations_version: asyncpg.Record | None = None
@@ -159,29 +188,34 @@ class DatabaseRecycler:
         self._reset_sequences = ""
         self._invariant_inputs: dict[invariants.Invariant, set[str]] = {}
 
-    async def acquire(self) -> Database:
+    async def acquire(self, *, has_api: bool = False) -> Database:
         if not self._is_clean:
             await self.aclose()
             await self._copy_template()
+        if not has_api and self._discard_pools(API_POOLS):
+            await self._end_other_sessions()
         self._is_clean = False
         self._earlier_tasks = asyncio.all_tasks()
         return Database.named(self._stack, self._name)
 
     async def pool(self, planner: Mapping[str, str]) -> Pool:
-        """Return a pool as runlane_system. Its sessions outlive the test, to keep their catalog caches."""
-        if planner != self._planner:
-            self._discard_pool()
-            self._planner = planner
-        if self._pool is None:
-            url = Database.named(self._stack, self._name).system
-            self._pool = await open_pool(url, size=8, name="test", planner=planner)
-        return self._pool
+        """Return a pool as runlane_system."""
+        url = Database.named(self._stack, self._name).system
+        return await self.lend_pool(url, size=8, name="test", planner=planner)
+
+    async def lend_pool(self, url: str, *, name: str, **options: Any) -> Pool:
+        """Like `open_pool`, but the sessions outlive the test, to keep their catalog caches."""
+        options |= {"url": url, "name": name}
+        if name not in self._pools or self._pools[name].options != options:
+            self._discard_pools([name])
+            self._pools[name] = _KeptPool(await open_pool(**options), options)
+        return self._pools[name].pool
 
     async def release(self, *, check_invariants: bool = True) -> list[invariants.Violation]:
         """End the test's sessions and reset the database. Return the invariants that the test broke."""
-        kept_pids = await self._reset_pool()
+        await self._reset_pools()
+        await self._end_other_sessions()
         conn = await self._connection()
-        await until(lambda: conn.fetchval(_TERMINATE_SESSIONS, kept_pids), poll_s=0.002)
         if (
             await conn.fetchrow(_RELATIONS_VERSION) != self._relations_version
             or await conn.fetchrow(_CATALOG_VERSION) != self._catalog_version
@@ -202,40 +236,28 @@ class DatabaseRecycler:
         return violations
 
     async def aclose(self) -> None:
-        self._discard_pool()
+        self._discard_pools(list(self._pools))
         if self._conn is not None:
             await self._conn.close()
             await execute_as_admin(self._stack, f"DROP DATABASE IF EXISTS {self._name} WITH (FORCE)")
 
-    def _discard_pool(self) -> None:
-        if self._pool is not None:
-            self._pool.terminate()
-            self._pool = None
+    def _discard_pools(self, names: Iterable[str]) -> bool:
+        """Return whether there were any."""
+        discarded = [self._pools.pop(name) for name in names if name in self._pools]
+        for each in discarded:
+            each.pool.terminate()
+        return bool(discarded)
 
-    async def _reset_pool(self) -> list[int]:
-        """Return the pool's sessions to their initial state, and return their process ids."""
-        if (pool := self._pool) is None:
-            return []
-        await until(lambda: pool.get_idle_size() == pool.get_size(), poll_s=0.002)
+    async def _reset_pools(self) -> None:
+        self._discard_pools([name for name, each in self._pools.items() if not await each.reset()])
         if asyncio.all_tasks() - self._earlier_tasks - {asyncio.current_task()}:
-            self._discard_pool()  # A task that the test left running must not reach the next test's data.
-            return []
-        settings = {**SESSION_SETTINGS, **self._planner}
-        reset = _RESET_SESSION + ";".join(f"SET {name} = '{value}'" for name, value in settings.items())
-        pids = []
-        try:
-            async with AsyncExitStack() as held:
-                for _ in range(pool.get_size()):
-                    conn = await held.enter_async_context(pool.acquire(timeout=WAIT_S))
-                    await conn.execute(reset)
-                    await register_codecs(conn)  # This also discards the prepared statements.
-                    pids.append(conn.get_server_pid())
-            if len(pids) == pool.get_size() >= pool.get_min_size():
-                return pids
-        except DRIVER_ERRORS:
-            pass  # The test has ended some of the sessions.
-        self._discard_pool()
-        return []
+            # A task that the test left running must not reach the next test's data.
+            self._discard_pools(list(self._pools))
+
+    async def _end_other_sessions(self) -> None:
+        conn = await self._connection()
+        kept = [pid for each in self._pools.values() for pid in each.pids]
+        await until(lambda: conn.fetchval(_TERMINATE_SESSIONS, kept), poll_s=0.002)
 
     async def _connection(self) -> asyncpg.Connection[asyncpg.Record]:
         """Return a superuser session without triggers. It stays open to keep its caches warm."""

@@ -9,20 +9,20 @@ import psutil
 
 WAIT_S = 60.0
 POLL_S = 0.02
-SLOW_POLL_S = 0.05
-SLOW_POLL_AFTER_S = 1.0
-"""Long waits poll less often, to leave the CPU to the processes that they wait for."""
+MAX_POLL_S = 0.2
+POLL_SHARE = 0.1
+"""A pause lasts this share of the wait so far, to leave the CPU to the processes that the test waits for."""
 
 
 async def until(
     condition: Callable[[], object | Awaitable[object]], limit_s: float = WAIT_S, poll_s: float = POLL_S
 ) -> None:
     """Poll a sync or async condition until it is true. Raise `TimeoutError` after `limit_s`."""
-    slow_from = time.monotonic() + SLOW_POLL_AFTER_S
+    started = time.monotonic()
     async with asyncio.timeout(limit_s):
         while not await _evaluate(condition):
-            is_slow = poll_s == POLL_S and time.monotonic() > slow_from
-            await asyncio.sleep(SLOW_POLL_S if is_slow else poll_s)
+            pause_s = min(MAX_POLL_S, max(poll_s, POLL_SHARE * (time.monotonic() - started)))
+            await asyncio.sleep(pause_s if poll_s == POLL_S else poll_s)
 
 
 async def _evaluate(condition: Callable[[], object | Awaitable[object]]) -> object:

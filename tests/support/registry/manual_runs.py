@@ -20,7 +20,7 @@ from runlane_sdk import task
 from runlane_sdk.runner.step_payloads import read_step_payload
 from tests.support.api_harness import Caller
 from tests.support.registry.run_changes import adopt_run, advance_run
-from tests.support.registry.task_steps import CLAIM, Runs, advance_changed_steps, echo, read_key
+from tests.support.registry.task_steps import CLAIM, PLAN_ONCE, Runs, advance_changed_steps, echo, read_key
 from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness
 
@@ -122,6 +122,7 @@ class Flow:
 
     async def _advance(self, conn: Connection) -> None:
         run_id = UUID(self.id)
+        await conn.execute(PLAN_ONCE)
         await self._let_tasks_stop(conn)
         while True:
             await key_waits.nudge_due_runs(conn)
@@ -176,6 +177,7 @@ class Flow:
     async def claim(self, slots: int = 100) -> list[ClaimedItem]:
         await self.advance()
         async with self.runs.api.pool.acquire() as conn, conn.transaction():
+            await conn.execute(PLAN_ONCE)
             return await claim_items(conn, replace(CLAIM, capacity={"general": slots}))
 
     async def complete(self, result: object = None) -> list[ClaimedItem]:

@@ -34,7 +34,11 @@ from tests.support.work.work_queue_harness import QueueHarness
 
 KINDS = [each.kind for each in find_handlers([step_tasks.__name__]).values()]
 CLAIM = WorkClaimRequest("fake", {"general": 100}, {each.name: timedelta(minutes=5) for each in KINDS})
+PLAN_ONCE = "SET LOCAL plan_cache_mode = force_generic_plan"
+"""As the workers do. Planning a claim or an advance for each call costs ten times as much as running it."""
 _POLL = timedelta(milliseconds=20)
+_HAS_COMMAND = "SELECT EXISTS (SELECT FROM commands WHERE done_at IS NULL AND due_at <= now())"
+_HAS_ITEM = "SELECT EXISTS (SELECT FROM work_items WHERE status = 'runnable')"
 
 _INSERT_HOSTS = """
 WITH host AS (
@@ -85,6 +89,7 @@ class Runs:
         """Bring the running task steps up to date, and claim work items."""
         leases = {each.name: timedelta(minutes=5) for each in KINDS}
         async with self.api.pool.acquire() as conn, conn.transaction():
+            await conn.execute(PLAN_ONCE)
             for step in await conn.fetch("SELECT run_id, step_id FROM run_steps ORDER BY run_id, position"):
                 await advance_step(conn, *step)
             return await claim_items(conn, WorkClaimRequest("fake", {"general": slots}, leases))
@@ -144,7 +149,8 @@ async def lanes(harness: RunHarness) -> AsyncIterator[None]:
 
     async def relay() -> None:
         while not stop.is_set():
-            await harness.relay()
+            if await harness.pool.fetchval(_HAS_COMMAND):
+                await harness.relay()
             await pause(_POLL, stop)
 
     async with asyncio.TaskGroup() as group:
@@ -159,11 +165,16 @@ async def fake_queue_worker(harness: RunHarness) -> AsyncIterator[None]:
     """Claim items, and complete each with its `value` or its payload, unless it `fails` or `holds`."""
     stop, queue = asyncio.Event(), QueueHarness(harness.pool, harness.workspace_id)
 
+    async def claim() -> list[ClaimedItem]:
+        if not await harness.pool.fetchval(_HAS_ITEM):
+            return []
+        async with harness.pool.acquire() as conn, conn.transaction():
+            await conn.execute(PLAN_ONCE)
+            return await claim_items(conn, CLAIM)
+
     async def work() -> None:
         while not stop.is_set():
-            async with harness.pool.acquire() as conn, conn.transaction():
-                claimed = await claim_items(conn, CLAIM)
-            for item in claimed:
+            for item in await claim():
                 if item.payload.get("fails"):
                     await queue.fail(item.ref, had_no_effect=True)
                 elif not item.payload.get("holds"):

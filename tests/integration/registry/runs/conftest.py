@@ -1,4 +1,5 @@
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -26,16 +27,28 @@ async def runs(api: ApiHarness, caller: Caller, idle_harness: RunHarness) -> Run
 
 @pytest_asyncio.fixture
 async def server(flow: Flow, stack: Stack, database: Database) -> AsyncIterator[ServerShop]:
+    async with _open_server(flow, stack, database) as opened:
+        yield opened
+
+
+@pytest_asyncio.fixture(params=["server", "fixture"])
+async def shop(
+    request: pytest.FixtureRequest, flow: Flow, stack: Stack, database: Database
+) -> AsyncIterator[Shop]:
+    if request.param == "fixture":
+        yield await _stock(InlineShop())
+        return
+    async with _open_server(flow, stack, database) as opened:
+        yield opened
+
+
+@asynccontextmanager
+async def _open_server(flow: Flow, stack: Stack, database: Database) -> AsyncIterator[ServerShop]:
     async with await open_loader(stack, database) as loader:
         yield await _stock(ServerShop(flow, loader))
     async with flow.runs.api.pool.acquire() as conn:
         violations = await invariants.check(conn, None, at_rest=False)
     assert not [each for each in violations if each.name.startswith(("I2", "I5"))]
-
-
-@pytest_asyncio.fixture(params=["server", "fixture"])
-async def shop(request: pytest.FixtureRequest, server: ServerShop) -> Shop:
-    return server if request.param == "server" else await _stock(InlineShop())
 
 
 async def _stock(shop: Any) -> Any:
