@@ -246,7 +246,8 @@ def _restored_logging() -> Iterator[None]:
 async def stack(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Stack]:
     """Real PostgreSQL, Valkey, S3 and Temporal for the whole session."""
     folder = tmp_path_factory.mktemp("stack")
-    async with Stack.open(folder, os.environ, guarded=True) as running:
+    env = {**os.environ, "ZONEINFO": str(folder / "zones")}  # Tests can add time zones for Temporal there.
+    async with Stack.open(folder, env, guarded=True) as running:
         await tune_for_tests(running)
         yield running
 
