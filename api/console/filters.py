@@ -1,6 +1,7 @@
 """Counts for the filters of a list, and actions on all rows that match them."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import batched
 from typing import Any, Final
@@ -9,9 +10,10 @@ from uuid import UUID
 from pydantic import BaseModel
 
 from api.console import security
-from api.console.components import Filters
+from api.console.components import Column, Filters, Lines, Link, Pairs, Table
 from api.console.formatting import humanize, plural, with_query
 from api.console.forms import REASON, Done, Field, Form, parse
+from api.console.rendering import get_path
 from api.console.routing import Context
 from api.console.time_zones import get_zone, to_input_value
 from api.dependencies import PageQuery
@@ -19,6 +21,7 @@ from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest
 
 MAX_BULK_ROWS: Final = 10_000
+_MAX_MESSAGES: Final = 3
 _ANSWERS: Final = {"true": "yes", "false": "no"}
 
 type ListRows = Callable[[Connection, UUID, Any, PageRequest], Awaitable[Page[Any]]]
@@ -50,14 +53,45 @@ def with_filters(context: Context, model: type[BaseModel], *paths: str) -> list[
 
 async def find_matches(
     context: Context, model: type[BaseModel], list_rows: ListRows, *statuses: str
-) -> list[UUID]:
-    """Return the ids of rows that match the filters and one of `statuses`. Stops after `MAX_BULK_ROWS`."""
-    ids = []
+) -> list[Any]:
+    """Return the rows that match the filters and one of `statuses`. Stops after `MAX_BULK_ROWS`."""
+    rows: list[Any] = []
     for status in select_statuses(context, *statuses):
-        ids += [
-            row.id for row in (await _list(context, model, list_rows, MAX_BULK_ROWS, status=[status])).items
-        ]
-    return ids[:MAX_BULK_ROWS]
+        rows += (await _list(context, model, list_rows, MAX_BULK_ROWS, status=[status])).items
+    return rows[:MAX_BULK_ROWS]
+
+
+def preview_matches(
+    context: Context, model: type[BaseModel], name: str, matches: Iterable[tuple[str, str]]
+) -> Table | None:
+    """Show what a bulk action would take, with links that narrow it.
+
+    Each of `matches` has a row's value for the filter `name`, and its error or status.
+    """
+    groups: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    for value, message in matches:
+        groups[value][message] += 1
+
+    def describe(value: str) -> Lines:
+        narrowed: dict[str, object] = {**get_filters(context, model), name: value}
+        link = Link("Only these", with_query(get_path(context.request), **narrowed))
+        return Lines(f"{value}: {groups[value].total():,}", link if len(groups) > 1 else None)
+
+    columns = [
+        Column(humanize(name), describe, "m"),
+        Column("Messages", lambda value: list_messages(groups[value], groups[value].total())),
+    ]
+    by_size = sorted(groups, key=lambda value: -groups[value].total())
+    return Table(by_size, columns, title="What matches", wrap=True) if groups else None
+
+
+def list_messages(messages: Counter[str], total: int) -> Pairs:
+    """List the commonest messages of `total` rows, and count the rows that those do not cover."""
+    shown = messages.most_common(_MAX_MESSAGES)
+    rows = [(f"{count:,} ×", text) for text, count in shown]
+    if others := total - sum(count for _, count in shown):
+        rows.append((f"{others:,} ×", "Not shown here. Their messages may differ."))
+    return Pairs(rows)
 
 
 async def has_matches(context: Context, model: type[BaseModel], list_rows: ListRows, *statuses: str) -> bool:

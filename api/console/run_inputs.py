@@ -14,11 +14,13 @@ from typing import Any, Final
 
 import pydantic
 from pydantic import BaseModel
+from pydantic_core import SchemaError, SchemaValidator, core_schema
 
 from api.console.formatting import humanize
 from api.console.forms import Field, invalid_fields
 from runlane.registry.definitions.model import Definition
 from runlane_sdk._engine.definitions.inputs import MAX_INPUTS
+from runlane_sdk._values.annotations import DIGIT_LIMITS
 from runlane_sdk._values.json_limits import find_unstorable
 from runlane_sdk._values.validation import MAX_ERRORS
 
@@ -253,6 +255,13 @@ def _judge_decimal(text: str, rules: Schema) -> str | None:
     for keyword, (is_within, words) in _BOUNDS.items():
         if keyword in rules and not is_within(number, Decimal(str(rules[keyword]))):
             return f"Enter a number that is {words} {str(rules[keyword]).removesuffix('.0')}."
+    limits = {name: rules[keyword] for name, keyword in DIGIT_LIMITS.items() if keyword in rules}
+    try:
+        SchemaValidator(core_schema.decimal_schema(**limits)).validate_python(number)
+    except pydantic.ValidationError as error:
+        return f"{error.errors()[0]['msg']}."
+    except SchemaError:  # A definition can have any schema, and other keywords are ignored too.
+        pass
     return None
 
 

@@ -17,8 +17,9 @@ from runlane.core.read_models import to_json
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
 from runlane.db.pagination import Page
-from runlane.registry.bulk import run_operations
-from runlane.registry.bulk.run_operations import RunOperation, RunOperationPlan, SkippedRun
+from runlane.registry.bulk import run_operations, run_plans
+from runlane.registry.bulk.run_operations import RunOperation, SkippedRun
+from runlane.registry.bulk.run_plans import RunOperationPlan
 from runlane.registry.inspection.queries import RunFilter
 from runlane.workspaces.api_keys import Permission
 
@@ -51,11 +52,11 @@ async def create_run_operation(
     """
     authorize_filter(access, body.filter.filters)
     selection = access.conn, access.workspace_id, body.action, body.filter.filters
+    audit = access.audit_context(body.reason)
     if query.plan:
-        return JSONResponse(to_json(await run_operations.plan(*selection)))
+        return JSONResponse(to_json(await run_plans.plan(*selection, audit)))
 
     async def begin() -> StoredResponse:
-        audit = access.audit_context(body.reason)
         return StoredResponse(
             202, to_json(await run_operations.begin(*selection, audit, max_runs=body.max_runs))
         )

@@ -28,13 +28,13 @@ def confirm_plan(
         if as_json:
             print_json(plan)
         else:
-            print(*map(escape_controls, _describe(plan)), sep="\n")
+            print(*map(escape_controls, describe_plan(plan)), sep="\n")
         raise typer.Exit
     if yes or not is_interactive():
         return act(None)
     while True:
         plan = preview()
-        for line in _describe(plan):
+        for line in describe_plan(plan):
             note(line)
         typer.confirm(question, abort=True, err=True)
         try:
@@ -55,7 +55,7 @@ def add_shown(body: Json, plan: Json | None) -> Json:
     return body | {"shown": plan["shown"]} if plan else body
 
 
-def _describe(plan: Json) -> list[str]:
+def describe_plan(plan: Json) -> list[str]:
     lines = [
         f"  {line['label']}: {', '.join(get_field(line, 'steps', list[str]))}"
         for line in get_field(plan, "lines", list[Json])

@@ -13,6 +13,7 @@ from runlane.cli.client import ApiClient, Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import Since, Until, parse_time, replace_parameter, scope_query, with_scope
 from runlane.cli.output import Column, note, print_json, print_rows
+from runlane.cli.plans import describe_plan
 
 PATH: Final = "/v1/run-operations"
 POLL_INTERVAL_S: Final = 1.0
@@ -124,6 +125,12 @@ def apply_to_matches(
                 note(
                     f"{_count_runs(children)} will be skipped. Only a failed parent's rerun resumes a child."
                 )
+            for group in get_field(plan, "groups", list[Json]):
+                fate = " will be skipped" if group["is_skipped"] else ""
+                summary, *lines = describe_plan(group)
+                note(f"{group['workflow']}: {_count_runs(get_field(group, 'runs', int))}{fate}. {summary}")
+                for line in lines:
+                    note(line)
             _confirm(verb, get_field(plan, "matched", int))
             body |= {"filter": filters | {"until": plan["until"]}, "max_runs": plan["matched"]}
         operation = _follow(client, client.post(PATH, body, idempotent=True), past)

@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Final
 
 from api.console.components import Column, Lines, Link, Pairs, Table
+from api.console.filters import list_messages
 from api.console.formatting import plural, with_query
 from api.console.forms import Values
 from api.console.rendering import get_path
@@ -27,7 +28,6 @@ from runlane.registry.runs import failure_causes
 
 _MAX_STEPS: Final = 3
 _MAX_GROUPS: Final = 10
-_MAX_MESSAGES: Final = 3
 _DESCRIPTIONS: Final = REASON_DESCRIPTIONS | {
     failure_causes.TIMED_OUT: "The run timed out",
     failure_causes.NOT_STARTED: "The run could not start",
@@ -137,18 +137,12 @@ async def preview_failures(context: Context, given: Values, filters: RunFilter) 
         step = f", step {group.failed_step}" if group.failed_step else ""
         return Lines(f"{group.workflow}{step}: {plural(group.runs, 'run')}", links)
 
-    def list_messages(group: FailureGroup) -> Pairs:
-        messages = Counter(texts[run_id] for run_id in group.latest_ids if run_id in texts)
-        rows: list[tuple[object, object]] = [
-            (f"{count:,} ×", text) for text, count in messages.most_common(_MAX_MESSAGES)
-        ]
-        if others := group.runs - sum(count for _, count in messages.most_common(_MAX_MESSAGES)):
-            rows.append((f"{others:,} ×", "Not shown here. Their messages may differ."))
-        return Pairs(rows)
+    def quote(group: FailureGroup) -> Pairs:
+        return list_messages(Counter(texts[each] for each in group.latest_ids if each in texts), group.runs)
 
     return Table(
         groups[:_MAX_GROUPS],
-        [Column("Workflow", describe, "m"), Column("Messages", list_messages)],
+        [Column("Workflow", describe, "m"), Column("Messages", quote)],
         title="What has failed",
         note=f"Only the {_MAX_GROUPS} largest groups are shown." if groups[_MAX_GROUPS:] else "",
         wrap=True,

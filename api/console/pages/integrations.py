@@ -24,7 +24,7 @@ from api.console.components import (
     id_link,
 )
 from api.console.formatting import as_text, humanize, plural, with_query
-from api.console.forms import REASON, Done, Field, Form, invalid_fields, scope_fields, validate
+from api.console.forms import REASON, Done, Field, Form, invalid_fields, parse, scope_fields, validate
 from api.console.pages.events import subject_link
 from api.console.pages.keys import show_secret
 from api.console.pages.lanes import warn_if_behind
@@ -59,6 +59,7 @@ from runlane.db.crud import require_found
 from runlane.db.pagination import PageRequest
 from runlane.registry.inspection.listing import list_runs
 from runlane.registry.inspection.queries import RunFilter
+from runlane.registry.runs.action_plans import ActionPlan, PlanLine, build_plan
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk._values.validation import describe_problem
 
@@ -364,11 +365,20 @@ async def redeliver_events(context: Context, integration_id: UUID) -> Form:
 
     since = datetime.now(UTC).replace(second=0, microsecond=0) - _RECENT
     fields = [Field("since", default=to_parameter(since)), Field("state", "Latest delivery"), REASON]
+
+    async def plan() -> ActionPlan:
+        values = {field.name: context.values.get(field.name, [str(field.default or "")]) for field in fields}
+        request = validate(ReplayRequest, parse(RedeliveryForm, values).model_dump())
+        ref = IntegrationRef(context.access.workspace_id, integration_id)
+        types = await replay.count_replayable(context.access.conn, ref, request.since, request.state)
+        lines = [PlanLine(name, [plural(count, "event")]) for name, count in types.most_common()]
+        return replace(build_plan(f"This queues {plural(types.total(), 'event')}.", []), lines=lines)
+
     text = (
         f"Send events to “{integration.name}” again, oldest first and with the same event IDs. Only an "
         "event's latest delivery counts, so a failure that was redelivered is left out."
     )
-    return Form(text, submit, model=RedeliveryForm, fields=fields)
+    return Form(text, submit, model=RedeliveryForm, fields=fields, plan=plan, can_replan=True)
 
 
 @action("/integrations/new", Permission.INTEGRATIONS_WRITE, "Add integration", "primary")

@@ -35,6 +35,7 @@ from api.console.filters import (
     find_matches,
     get_filters,
     has_matches,
+    preview_matches,
     select_statuses,
     with_filters,
 )
@@ -277,8 +278,8 @@ async def _can_retry(context: Context, filters: JobFilter) -> bool:
 @action("/jobs/retry-all", Permission.RUNS_WRITE, "Retry all failed")
 async def retry_matching(context: Context) -> Form:
     access = context.access
-    failed = await find_matches(context, ListedJobs, _list_scan_jobs, "failed")
-    ids = await rerun.drop_replaced(access.conn, access.workspace_id, failed)
+    failed = {job.id: job for job in await find_matches(context, ListedJobs, _list_scan_jobs, "failed")}
+    ids = await rerun.drop_replaced(access.conn, access.workspace_id, list(failed))
 
     async def submit(body: MatchingJobs) -> Done:
         batch, left = ids[:_MAX_RETRIED], len(ids[_MAX_RETRIED:])
@@ -288,7 +289,9 @@ async def retry_matching(context: Context) -> Form:
         done = report_bulk("Queued", len(results), len(batch), "job", "repeatable")
         return Done(f"{done.message} Repeat this for the other {left:,}.") if left else done
 
-    return confirm_matches(context, MatchingJobs, len(ids), "Retry", "failed job", submit)
+    form = confirm_matches(context, MatchingJobs, len(ids), "Retry", "failed job", submit)
+    reasons = ((failed[each].tool_id, humanize(failed[each].reason or "failed")) for each in ids)
+    return replace(form, preview=preview_matches(context, MatchingJobs, "tool", reasons))
 
 
 @action("/jobs/cancel-all", Permission.JOBS_WRITE, "Cancel all unfinished", "danger")
@@ -316,5 +319,7 @@ async def cancel_matching(context: Context) -> Form:
         more = "" if all(each.finished_at for each in operations) else " The rest follow in the background."
         return Done(f"Cancelled {plural(sum(each.changed for each in operations), 'job')}.{more}")
 
-    count = len(await find_matches(context, ListedJobs, queries.list_jobs, *statuses))
-    return confirm_matches(context, MatchingJobs, count, "Cancel", "unfinished job", submit)
+    jobs = await find_matches(context, ListedJobs, queries.list_jobs, *statuses)
+    form = confirm_matches(context, MatchingJobs, len(jobs), "Cancel", "unfinished job", submit)
+    matches = ((job.tool_id, humanize(job.status)) for job in jobs)
+    return replace(form, preview=preview_matches(context, MatchingJobs, "tool", matches))

@@ -1,5 +1,6 @@
 """Console pages for lanes, which consume events, and their dead letters."""
 
+from dataclasses import replace
 from typing import Final
 from uuid import UUID
 
@@ -21,6 +22,7 @@ from api.console.components import (
 from api.console.filters import (
     confirm_matches,
     find_matches,
+    preview_matches,
     split_batches,
     with_filters,
 )
@@ -221,7 +223,8 @@ async def purge_dead_letters(context: Context) -> Form:
 
 @action("/dead-letters/redrive-all", Permission.EVENTS_WRITE, "Redrive all open")
 async def redrive_matching(context: Context) -> Form:
-    ids = await find_matches(context, MatchingLetters, dead_letters.list_dead_letters, "open")
+    letters = await find_matches(context, MatchingLetters, dead_letters.list_dead_letters, "open")
+    ids = [letter.id for letter in letters]
 
     async def submit(body: MatchingLetters) -> Done:
         requests = [
@@ -231,4 +234,6 @@ async def redrive_matching(context: Context) -> Form:
         changed = [(await rest.redrive_dead_letters(context.access, each)).count for each in requests]
         return report_bulk("Redriving", sum(changed), len(ids), "dead letter", "open")
 
-    return confirm_matches(context, MatchingLetters, len(ids), "Redrive", "open dead letter", submit)
+    form = confirm_matches(context, MatchingLetters, len(ids), "Redrive", "open dead letter", submit)
+    errors = ((letter.lane, f"{letter.type}: {letter.redrive_error or letter.error}") for letter in letters)
+    return replace(form, preview=preview_matches(context, MatchingLetters, "lane", errors))

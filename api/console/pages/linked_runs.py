@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Final
 
-from api.console.components import STATUS, Column, Lines, Link, Mono, Notice, Table
+from api.console.components import STATUS, Column, Lines, Link, Mono, Notice, Status, Table
 from api.console.formatting import clip, with_query
 from api.console.forms import validate
 from api.console.pages.jobs import format_result
@@ -48,6 +48,18 @@ def link_unsettled_child(run: RunDetail) -> Notice | None:
     return Notice(link, "warn")
 
 
+async def link_latest_iteration(context: Context, run: Run) -> Notice | None:
+    """Say how a loop stands, on the page of an iteration that it has left behind."""
+    if not (run.chain_id and run.next_id):
+        return None
+    args = context.access.conn, context.access.workspace_id
+    *_, last = await list_chain_neighbors(*args, run.chain_id, run.id, 0)
+    (latest,) = (await listing.list_runs(*args, RunFilter(ids=[last.id]), PageRequest(1))).items
+    text = f"This is iteration {run.iteration:,} of a loop. The latest is iteration {latest.iteration:,}"
+    link = Link("Open the latest iteration", f"/runs/{latest.id}")
+    return Notice(Lines(f"{text}: {latest.status_text}", link), Status(latest.status).tone)
+
+
 async def load_repetitions(context: Context, run: Run) -> Table | None:
     """List the runs of a chain around this run, each with the result of its repeating step."""
     if not run.chain_id:
@@ -57,7 +69,7 @@ async def load_repetitions(context: Context, run: Run) -> Table | None:
     results = await get_repeat_results(*args, [each.id for each in runs])
 
     def link(each: Run) -> Link:
-        suffix = " (this run)" if each.id == run.id else ""
+        suffix = " (this run)" if each.id == run.id else " (rerun)" if each.rerun_of else ""
         return Link(f"Iteration {each.iteration:,}{suffix}", f"/runs/{each.id}")
 
     def summarize(each: Run) -> str | None:

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 from uuid import UUID
 
-from api.console.components import Column, Facts, Link, Notice, Pager, Status, Table, View
+from api.console.components import Column, Facts, Lines, Link, Notice, Pager, Pairs, Status, Table, View
 from api.console.filters import confirm_matches, get_filters
 from api.console.formatting import elapsed, plural
 from api.console.forms import IDS, REASON, Done, Field, Form, Selection, get_selection, parse
@@ -16,8 +16,9 @@ from api.run_operations import routes as rest
 from api.runs.schemas import RunFilters
 from api.schemas import ReasonRequest
 from runlane.db.pagination import PageRequest
-from runlane.registry.bulk import run_operations
+from runlane.registry.bulk import run_operations, run_plans
 from runlane.registry.bulk.run_operations import RunAction, RunOperation, SkippedRun
+from runlane.registry.bulk.run_plans import PlannedRuns, RunOperationPlan
 from runlane.registry.inspection.listing import list_runs
 from runlane.registry.inspection.queries import RunFilter
 from runlane.workspaces.api_keys import Permission
@@ -29,23 +30,12 @@ _MAX_CHILDREN: Final = 50
 class _Wording:
     verb: str
     past: str
-    effect: str
 
 
 _WORDING: Final = {
-    RunAction.CANCEL: _Wording("Cancel", "Cancelled", "Clean-up steps and undos still run. This is final."),
-    RunAction.RERUN: _Wording(
-        "Rerun",
-        "Reran",
-        "Each starts from its first step, and repeats the steps that have completed. A run that is past an "
-        "irreversible step (pivot) is skipped and listed, and so is one with a pending compensation.",
-    ),
-    RunAction.RERUN_FAILED: _Wording(
-        "Rerun",
-        "Reran",
-        "Each continues from its failed and undone steps. A run whose pivot has an unknown outcome is "
-        "skipped and listed.",
-    ),
+    RunAction.CANCEL: _Wording("Cancel", "Cancelled"),
+    RunAction.RERUN: _Wording("Rerun", "Reran"),
+    RunAction.RERUN_FAILED: _Wording("Rerun", "Reran"),
 }
 
 
@@ -78,7 +68,7 @@ async def _confirm_matching(context: Context, what: RunAction) -> Form:
     given = get_filters(context, RunFilters)
     filters = parse(RunFilters, given).filters
     rest.authorize_filter(access, filters)
-    plan = await run_operations.plan(access.conn, access.workspace_id, what, filters)
+    plan = await run_plans.plan(access.conn, access.workspace_id, what, filters, access.audit_context(None))
 
     async def submit(body: MatchingRuns) -> Done:
         # If more match than the user saw, the form returns to confirm their number.
@@ -87,17 +77,18 @@ async def _confirm_matching(context: Context, what: RunAction) -> Form:
 
     statuses = what.select_statuses(filters)
     state = "open" if what is RunAction.CANCEL else " or ".join(statuses) or "ended"
-    count = plan.matched - plan.skipped_children
+    count = plan.matched - plan.known_skips
     form = confirm_matches(context, RunFilters, count, wording.verb, f"{state} run", submit, is_exact=True)
     shown = [Field("max_runs", kind="hidden", default=plan.matched)]
     if "until" not in given:
         shown.append(Field("until", kind="hidden", default=plan.until.isoformat()))
     return replace(
         form,
-        text=" ".join([form.text, wording.effect, *_explain_rerun(what, filters, plan.skipped_children)]),
+        text=" ".join([form.text, *_explain(what, filters, plan)]),
         model=MatchingRuns,
         fields=[*shown, *form.fields],
         preview=[
+            _preview_plan(plan),
             await _preview_children(context, what, filters),
             None if what is RunAction.CANCEL else await preview_failures(context, given, filters),
         ],
@@ -110,7 +101,7 @@ async def _preview_children(context: Context, what: RunAction, filters: RunFilte
     if what is not RunAction.RERUN_FAILED or not filters.lists_children:
         return None
     args = context.access.conn, context.access.workspace_id
-    ids, total = await run_operations.list_resumed_children(*args, filters, _MAX_CHILDREN)
+    ids, total = await run_plans.list_resumed_children(*args, filters, _MAX_CHILDREN)
     if not ids:
         return None
     columns = [
@@ -126,30 +117,52 @@ async def _preview_children(context: Context, what: RunAction, filters: RunFilte
     )
 
 
-def _explain_rerun(what: RunAction, filters: RunFilter, skipped_children: int) -> Iterator[str]:
-    if what is RunAction.RERUN_FAILED and filters.lists_children:
+def _preview_plan(plan: RunOperationPlan) -> Table | None:
+    def name(group: PlannedRuns) -> Lines:
+        text = f"{group.workflow}: {plural(group.runs, 'run')}{' will be skipped' * group.is_skipped}"
+        return Lines(
+            Link(text, f"/runs/{group.run_ids[0]}") if group.runs == len(group.run_ids) == 1 else text,
+            group.summary,
+        )
+
+    def list_steps(group: PlannedRuns) -> Pairs:
+        return Pairs([(line.label, ", ".join(line.steps)) for line in group.lines])
+
+    columns = [Column("Workflow", name, "m"), Column("Steps", list_steps)]
+    return Table(plan.groups, columns, title="What will happen", wrap=True) if plan.groups else None
+
+
+def _explain(what: RunAction, filters: RunFilter, plan: RunOperationPlan) -> Iterator[str]:
+    if what is RunAction.CANCEL:
+        yield "This cannot be undone."
+    if what is RunAction.RERUN_FAILED and filters.lists_children and not filters.ids:
         yield "A child is rerun through its parent, which also runs its other unfinished children and steps."
-    if skipped_children:
+    if plan.skipped_children:
         yield (
-            f"This leaves out {plural(skipped_children, 'child run')}, "
+            f"This leaves out {plural(plan.skipped_children, 'child run')}, "
             "which only the rerun of a failed parent could resume."
         )
+    if others := plan.known_skips - plan.skipped_children:
+        yield f"As shown below, {plural(others, 'more run')} will be skipped."
 
 
 async def _confirm_selected(context: Context, what: RunAction) -> Form:
-    ids, wording = get_selection(context.values), _WORDING[what]
+    access, ids = context.access, get_selection(context.values)
+    filters = RunFilter(ids=ids)
 
     async def submit(body: Selection) -> Done:
-        return await _begin(context, what, RunFilter(ids=ids), body.reason, len(ids))
+        return await _begin(context, what, filters, body.reason, len(ids))
 
-    button = f"{wording.verb} {plural(len(ids), 'run')}"
-    return Form(
-        f"{button}? {wording.effect}",
-        submit,
-        model=Selection,
-        fields=[IDS, REASON],
+    form = Form("Select at least one run.", submit, model=Selection, fields=[IDS, REASON])
+    if not ids:
+        return form
+    plan = await run_plans.plan(access.conn, access.workspace_id, what, filters, access.audit_context(None))
+    button = f"{_WORDING[what].verb} {plural(plan.matched - plan.known_skips, 'run')}"
+    return replace(
+        form,
+        text=" ".join([f"{button}?", *_explain(what, filters, plan)]),
         button=button,
-        preview=await _preview_children(context, what, RunFilter(ids=ids)) if ids else None,
+        preview=[_preview_plan(plan), await _preview_children(context, what, filters)],
     )
 
 

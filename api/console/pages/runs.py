@@ -35,6 +35,7 @@ from api.console.forms import REASON, Done, Field, Form, parse, scope_fields, va
 from api.console.graph_layout import lay_out, link_step
 from api.console.pages.large_values import list_large_values
 from api.console.pages.linked_runs import (
+    link_latest_iteration,
     link_unsettled_child,
     load_children,
     load_parent,
@@ -129,6 +130,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
             run.name,
             [
                 await load_parent(context, run),
+                await link_latest_iteration(context, run),
                 notice,
                 await load_repetitions(context, run),
                 _describe_run(context, run, {}),
@@ -159,6 +161,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
         Notice(Link("Open the newer run that replaces this one.", f"/runs/{run.redone_by}"))
         if run.redone_by
         else None,
+        await link_latest_iteration(context, run),
         link_unsettled_child(run),
         problem,
         await _warn_if_stranded(context, run),

@@ -32,10 +32,11 @@ from api.console.filters import (
     confirm_matches,
     find_matches,
     has_matches,
+    preview_matches,
     split_batches,
     with_filters,
 )
-from api.console.formatting import elapsed, plural, reveal_controls
+from api.console.formatting import elapsed, humanize, plural, reveal_controls
 from api.console.forms import IDS, REASON, Done, Form, get_selection, report_bulk
 from api.console.halves import list_run_sections
 from api.console.pages.jobs import format_result, redirect_to_step
@@ -298,7 +299,8 @@ async def release_item(context: Context, item_id: UUID) -> Form:
 @action("/work-items/retry-all", Permission.WORK_ITEMS_WRITE, "Retry all failed")
 async def retry_matching(context: Context) -> Form:
     failed = await find_matches(context, MatchingItems, queries.list_items, WorkStatus.FAILED)
-    ids = await find_matches(_without_steps(context), MatchingItems, queries.list_items, WorkStatus.FAILED)
+    items = await find_matches(_without_steps(context), MatchingItems, queries.list_items, WorkStatus.FAILED)
+    ids = [item.id for item in items]
 
     async def submit(body: MatchingItems) -> Done:
         requests = [
@@ -308,7 +310,9 @@ async def retry_matching(context: Context) -> Form:
         return report_bulk("Queued", sum(changed), len(ids), "work item", "failed")
 
     form = confirm_matches(context, MatchingItems, len(ids), "Retry", "failed work item", submit)
-    if steps := len(set(failed).difference(ids)):
+    errors = ((item.kind, summarize_error(item.last_error or item.reason or "")) for item in items)
+    form = replace(form, preview=preview_matches(context, MatchingItems, "kind", errors))
+    if steps := len({item.id for item in failed}.difference(ids)):
         hint = f"This leaves out {plural(steps, 'item')} of steps. To repeat those, rerun their failed runs."
         return replace(form, text=f"{form.text} {hint}")
     return form
@@ -316,7 +320,8 @@ async def retry_matching(context: Context) -> Form:
 
 @action("/work-items/cancel-all", Permission.WORK_ITEMS_WRITE, "Cancel all unfinished", "danger")
 async def cancel_matching(context: Context) -> Form:
-    ids = await find_matches(context, MatchingItems, queries.list_items, *set(WorkStatus).difference(ENDED))
+    items = await find_matches(context, MatchingItems, queries.list_items, *set(WorkStatus).difference(ENDED))
+    ids = [item.id for item in items]
 
     async def submit(body: MatchingItems) -> Done:
         requests = [
@@ -325,4 +330,6 @@ async def cancel_matching(context: Context) -> Form:
         changed = [(await rest.cancel_work_items(context.access, each)).items for each in requests]
         return report_bulk("Cancelled", sum(changed), len(ids), "work item", "unfinished")
 
-    return confirm_matches(context, MatchingItems, len(ids), "Cancel", "unfinished work item", submit)
+    form = confirm_matches(context, MatchingItems, len(ids), "Cancel", "unfinished work item", submit)
+    statuses = ((item.kind, humanize(item.status)) for item in items)
+    return replace(form, preview=preview_matches(context, MatchingItems, "kind", statuses))

@@ -8,6 +8,7 @@ that queue deliveries raise `integration.not_found` or `integration.disabled` if
 disabled.
 """
 
+from collections import Counter
 from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from typing import Final
@@ -156,8 +157,8 @@ RETURNING *, NULL::uuid AS successor_id
 
 # The latest delivery of each event, unless it is still pending. Index: `deliveries_list`.
 _REPLAYABLE: Final = f"""
-SELECT id FROM (
-  SELECT DISTINCT ON (d.event_id) d.id, d.event_id, d.state, d.sequence FROM deliveries d
+SELECT id, type FROM (
+  SELECT DISTINCT ON (d.event_id) d.id, d.type, d.event_id, d.state, d.sequence FROM deliveries d
   WHERE d.integration_id = $1 AND d.id >= $5 AND d.created_at >= $2 AND d.type <> '{TEST_EVENT}'
   ORDER BY d.event_id, d.replay DESC) AS latest
 WHERE latest.state <> 'pending' AND ($3::text IS NULL OR latest.state = $3)
@@ -266,15 +267,29 @@ async def replay_deliveries(
     batch.
     """
     await _lock_active(conn, ref)
-    # A lower bound for the UUIDv7 ids, which are generated slightly before `created_at`.
-    min_id = UUID(int=max(int(since.timestamp() * 1_000) - _ID_MARGIN_MS, 0) << 80)
-    rows = await conn.fetch(_REPLAYABLE, ref.integration_id, since, state, MAX_REPLAY_SIZE + 1, min_id)
+    rows = await _find_replayable(conn, ref, since, state)
     ids = [row["id"] for row in rows[:MAX_REPLAY_SIZE]]
     if ids:
         await conn.execute(_COPY_FOR_REPLAY, ids)
         summary = f"{len(ids)} since {since.isoformat()}"
         await _schedule_and_audit(conn, ref, audit, AuditAction.DELIVERIES_REPLAY, summary)
     return ReplayedDeliveries(len(ids), len(rows) > MAX_REPLAY_SIZE)
+
+
+async def count_replayable(
+    conn: Connection, ref: IntegrationRef, since: datetime, state: DeliveryState | None
+) -> Counter[str]:
+    """Count the deliveries that `replay_deliveries` would queue, by event type."""
+    await get_integration(conn, ref)
+    return Counter(row["type"] for row in (await _find_replayable(conn, ref, since, state))[:MAX_REPLAY_SIZE])
+
+
+async def _find_replayable(
+    conn: Connection, ref: IntegrationRef, since: datetime, state: DeliveryState | None
+) -> list[Record]:
+    # A lower bound for the UUIDv7 ids, which are generated slightly before `created_at`.
+    min_id = UUID(int=max(int(since.timestamp() * 1_000) - _ID_MARGIN_MS, 0) << 80)
+    return await conn.fetch(_REPLAYABLE, ref.integration_id, since, state, MAX_REPLAY_SIZE + 1, min_id)
 
 
 async def backfill(

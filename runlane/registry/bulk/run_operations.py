@@ -5,13 +5,12 @@ the permissions that the request had. A run's item is deleted in the transaction
 process can continue after a crash, and no run is repeated twice.
 """
 
-from dataclasses import replace
 from datetime import datetime
 from enum import StrEnum
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import CTE, any_, case, delete, func, insert, literal, null, select, true, update
+from sqlalchemy import CTE, case, delete, func, insert, literal, null, select, true, update
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
@@ -87,17 +86,6 @@ class RunOperation:
 
 
 @read_model
-class RunOperationPlan:
-    """What a bulk action on runs would apply to."""
-
-    matched: int = described("The number of runs. Pass it as `max_runs`.")
-    skipped_children: int = described(
-        "How many of those will be skipped, because they are children that only a parent's rerun can resume."
-    )
-    until: datetime = described("Add this to the filter to spare the runs that are created from now on.")
-
-
-@read_model
 class SkippedRun:
     """A run that a bulk action left as it was, with the error of the single action."""
 
@@ -123,45 +111,6 @@ OPERATIONS: Final = OperationTable(
 )
 
 
-async def plan(
-    conn: Connection, workspace_id: UUID, action: RunAction, filters: RunFilter
-) -> RunOperationPlan:
-    """Count the runs to which `begin` would apply an action."""
-    until = filters.until or await query.fetch_value(conn, select(query.clock_timestamp()))
-    matches = await _select_matches(conn, workspace_id, action, replace(filters, until=until))
-    matched = await query.count(conn, matches.subquery())
-    if action is RunAction.CANCEL or not filters.lists_children:
-        return RunOperationPlan(matched, 0, until)
-    run = job_histories.alias("child").c
-    children = select(run.id).where(run.id.in_(select(matches.subquery().c.id)), run.parent_id.is_not(None))
-    if action is RunAction.RERUN_FAILED:  # A child runs its own undos.
-        children = children.where(run.owed_undos.contained_by(run.held_undos))
-    return RunOperationPlan(matched, await query.count(conn, children.subquery()), until)
-
-
-async def list_resumed_children(
-    conn: Connection, workspace_id: UUID, filters: RunFilter, limit: int
-) -> tuple[list[UUID], int]:
-    """Return the first descendants that `rerun_failed` resumes, and their number. They need not match."""
-    matches = (await _select_matches(conn, workspace_id, RunAction.RERUN_FAILED, filters)).subquery()
-    run = job_histories.alias("resumed").c
-    goes_on = select(*run["id", "earlier_runs", "parent_id"]).where(
-        run.workspace_id == workspace_id,
-        run.closed_at.is_not(None),
-        func.num_nonnulls(run.successor_id, run.redone_by, run.next_id) == 0,
-        run.owed_undos.contained_by(run.held_undos),
-    )
-    roots = goes_on.where(run.id.in_(select(matches.c.id)), run.parent_id.is_(None))
-    family = roots.cte("family", recursive=True)
-    is_child = run.parent_id == any_(func.array_append(family.c.earlier_runs, family.c.id))
-    children = goes_on.where(is_child, run.status != RunStatus.COMPLETED).correlate(family)
-    below = children.suffix_with(AS_LOOKUP).lateral()
-    family = family.union_all(select(*below.c).select_from(family.join(below, true())))
-    found = select(family.c.id, func.count().over()).where(family.c.parent_id.is_not(None))
-    rows = await query.fetch_records(conn, found.order_by(family.c.id).limit(limit))
-    return [row[0] for row in rows], rows[0][1] if rows else 0
-
-
 async def begin(
     conn: Connection,
     workspace_id: UUID,
@@ -183,7 +132,7 @@ async def begin(
     created = insert(run_operations).values(workspace_id=workspace_id, action=action, audit=audit.as_json())
     operation_id = await query.fetch_value(conn, created.returning(run_operations.c.id))
 
-    matches = await _select_matches(conn, workspace_id, action, filters)
+    matches = await select_matches(conn, workspace_id, action, filters)
     items = select(*matches.subquery().c, literal(operation_id, run_operations.c.id.type))
     matched = await query.execute(
         conn, insert(run_operation_items).from_select(["workspace_id", "run_id", "operation_id"], items)
@@ -233,7 +182,7 @@ async def list_skipped(
     return await fetch_page(conn, statement, _SKIPPED_ORDERS, page, SkippedRun)
 
 
-async def _select_matches(
+async def select_matches(
     conn: Connection, workspace_id: UUID, action: RunAction, filters: RunFilter
 ) -> Statement:
     """Select the workspace and the ID of each run to which an action applies."""
@@ -282,12 +231,13 @@ async def _process_chunk(conn: Connection, operation: RunOperation) -> RunOperat
     chunk = select(run.id).where(query.any_of(run.id, run_ids)).order_by(run.id)
     await query.execute(conn, chunk.with_for_update(key_share=True))
 
+    audit = AuditContext.from_json(operation.audit)
     skipped = 0
     for run_id in run_ids:
         is_item = (item.operation_id == operation.id) & (item.run_id == run_id)
         try:
             async with conn.transaction():
-                await _apply(conn, operation, run_id)
+                await apply(conn, operation.workspace_id, operation.action, run_id, audit)
         except Refused as error:
             refusal = {"code": error.code, "detail": scrub_text(error.describe())}
             await query.execute(conn, update(run_operation_items).where(is_item).values(refusal))
@@ -301,15 +251,18 @@ async def _process_chunk(conn: Connection, operation: RunOperation) -> RunOperat
     )
 
 
-async def _apply(conn: Connection, operation: RunOperation, run_id: UUID) -> None:
-    audit = AuditContext.from_json(operation.audit)
-    if operation.action is RunAction.CANCEL:
-        (await lock_run(conn, operation.workspace_id, run_id)).require_open()
-        (await cancel.cancel_run(conn, operation.workspace_id, run_id, audit)).require_in_time()
-    else:
-        await _refuse_unknown_pivot(conn, await lock_run(conn, operation.workspace_id, run_id))
-        failed = operation.action is RunAction.RERUN_FAILED
-        await rerun.rerun_run(conn, operation.workspace_id, run_id, audit, failed=failed)
+async def apply(
+    conn: Connection, workspace_id: UUID, action: RunAction, run_id: UUID, audit: AuditContext
+) -> UUID:
+    """Apply an action to one run, and return the run that is cancelled or started."""
+    run = await lock_run(conn, workspace_id, run_id)
+    if action is RunAction.CANCEL:
+        run.require_open()
+        (await cancel.cancel_run(conn, workspace_id, run_id, audit)).require_in_time()
+        return run_id
+    await _refuse_unknown_pivot(conn, run)
+    failed = action is RunAction.RERUN_FAILED
+    return (await rerun.rerun_run(conn, workspace_id, run_id, audit, failed=failed)).run_id
 
 
 async def _refuse_unknown_pivot(conn: Connection, run: LockedRun) -> None:

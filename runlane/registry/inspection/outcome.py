@@ -45,7 +45,7 @@ from runlane.scanning.tools.portlists import MAX_PORT, MalformedPorts, parse_por
 from runlane_sdk._engine import linked_runs
 from runlane_sdk._engine.job_specs import NO_ELEMENT, NO_LIST, OUTCOME_UNKNOWN, TASK_FAILED, TASK_SKIPPED
 from runlane_sdk._engine.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition
-from runlane_sdk._values.text import shorten
+from runlane_sdk._values.text import shorten_middle
 
 MAX_SUBJECTS: Final = 20
 MAX_SAVED_SUBJECTS: Final = 50_000
@@ -475,7 +475,7 @@ def summarize_error(error: str) -> str:
         if not is_traceback:
             lines.append(line)
     text = _OWN_PREFIX.sub("", " ".join(" ".join(lines).split()))
-    return shorten(text, MAX_CAUSE_CHARS)
+    return shorten_middle(text, MAX_CAUSE_CHARS)
 
 
 async def describe_coverage(conn: Connection, workspace_id: UUID, run_id: UUID) -> list[str]:

@@ -835,9 +835,13 @@ async def get_runs(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID]
 async def list_chain_neighbors(
     conn: Connection, workspace_id: UUID, chain_id: UUID, run_id: UUID, earlier: int
 ) -> list[Run]:
-    """Return a run of a chain with some `earlier` ones, the next two and the latest, oldest first."""
+    """Return a run of a chain with some `earlier` ones, the next two and the latest, oldest first.
+
+    Of other iterations, a rerun takes the place of the run that it repeats.
+    """
     run = job_histories.c
     chain = _RUNS.filter_by(workspace_id=workspace_id, chain_id=chain_id)  # Index: job_histories_chain.
+    chain = chain.where(run.successor_id.is_(None) | (run.id == run_id))
     parts = (
         chain.where(run.id <= run_id).order_by(run.id.desc()).limit(earlier + 1),
         chain.where(run.id > run_id).order_by(run.id).limit(2),

@@ -38,7 +38,7 @@ from runlane_sdk._engine.job_specs import (
 from runlane_sdk._values.large_values import Splitter, describe_references, is_reference
 from runlane_sdk._values.round_trip import in_stored_order
 from runlane_sdk._values.snapshots import describe_elements, find_field_snapshot
-from runlane_sdk._values.text import shorten
+from runlane_sdk._values.text import shorten, shorten_middle
 from runlane_sdk._values.untyped import TYPE_KEY, as_plain_json, list_members, unwrap, wrap
 
 MAX_SOURCE_JOBS: Final = 200
@@ -230,4 +230,5 @@ def name_element(element: object, position: int | None) -> str | None:
         return f"element {position}" if position else None
     masked = scrub(describe_references(element))
     text = " ".join((masked if isinstance(masked, str) else encode_json(masked)).split())
-    return shorten(text, MAX_NAME_CHARS)
+    is_whole_text = isinstance(element, str) and len(element) < _MAX_LOADED_CHARS
+    return (shorten_middle if is_whole_text else shorten)(text, MAX_NAME_CHARS)

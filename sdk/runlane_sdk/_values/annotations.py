@@ -197,10 +197,18 @@ def build_schema(annotation: Any) -> dict[str, Any]:
 
 URL_SCHEMES: Final = "x-schemes"
 """The keyword under which an input's schema lists the schemes that a URL may have."""
+DIGIT_LIMITS: Final = {"max_digits": "x-max-digits", "decimal_places": "x-decimal-places"}
+"""The keywords of a `Decimal`'s limits, by pydantic's names."""
 
 
 class _InputSchema(_ClosedSchema):
-    """pydantic describes `HttpUrl` like any other URL."""
+    """pydantic describes `HttpUrl` like any other URL, and omits the digits that a `Decimal` may have."""
+
+    def decimal_schema(self, schema: core_schema.DecimalSchema) -> JsonSchemaValue:
+        result = super().decimal_schema(schema)
+        number, _text = result["anyOf"]
+        number |= {keyword: schema.get(name) for name, keyword in DIGIT_LIMITS.items() if name in schema}
+        return result
 
     def url_schema(self, schema: core_schema.UrlSchema) -> JsonSchemaValue:
         result = super().url_schema(schema)

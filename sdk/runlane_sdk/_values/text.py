@@ -11,3 +11,10 @@ def shorten(text: str, limit: int, marker: str = "…", *, count_marker: bool = 
         return text
     kept = limit - len(marker) if count_marker else limit
     return text[:kept] + marker
+
+
+def shorten_middle(text: str, limit: int) -> str:
+    """Like `shorten`, but keep both ends. Paths differ at the end, and messages have their cause there."""
+    if len(text) <= limit:
+        return text
+    return shorten(text, limit - limit // 2) + text[len(text) - limit // 2 :]

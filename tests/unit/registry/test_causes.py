@@ -2,7 +2,8 @@
 
 import pytest
 
-from runlane.registry.inspection.outcome import summarize_error
+from runlane.registry.inspection.outcome import MAX_CAUSE_CHARS, summarize_error
+from runlane.registry.jobs.elements import name_element
 
 
 @pytest.mark.parametrize(
@@ -22,3 +23,19 @@ def test_indented_lines_of_a_message_are_kept_but_those_of_its_traceback_are_not
     error += 'Traceback (most recent call last):\n  File "a.py", line 1\n    pay()'
 
     assert summarize_error(error) == "Invalid: order: amount must be positive"
+
+
+def test_long_error_keeps_its_end():
+    summary = summarize_error(f"POST https://example.com/{'a' * 600} answered 422: postcode missing")
+
+    assert summary.startswith("POST https://example.com/")
+    assert summary.endswith("answered 422: postcode missing")
+    assert len(summary) == MAX_CAUSE_CHARS
+
+
+def test_long_elements_differ_by_their_ends_unless_only_the_start_was_loaded():
+    folder = "s3://archive/" + "invoices/" * 20
+
+    assert name_element(f"{folder}19.pdf", 1).endswith("/19.pdf")
+    assert name_element(f"{folder}19.pdf", 1).startswith("s3://archive/")
+    assert name_element(folder * 20, 1).endswith("…")

@@ -164,6 +164,9 @@ async def test_bulk_redelivery_sends_each_failed_event_once(
         await api.pool.execute("UPDATE deliveries SET state = 'failed', status = 500 WHERE sequence < 3")
         form = f"/integrations/{webhook_id}/redeliver"
 
+        assert "This queues 2 events." in text_of(await console.open(form), ".plan")
+        other = await console.submit(form, {"state": "delivered", "_preview": "true"})
+        assert "This queues 1 event." in text_of(other, ".plan")
         assert "Queued 2 events." in text_of(await console.submit(form))
         await harness.deliver(webhook_id)
         assert "Queued 0 events." in text_of(await console.submit(form))

@@ -132,3 +132,22 @@ async def test_member_finds_the_failed_child_and_an_earlier_period(flow: Flow) -
         await browser.resize(page, browser.PHONE_WIDTH)
         assert not await browser.scrolls_sideways(page)
         assert not await browser.find_accessibility_violations(page)
+
+
+async def test_first_iteration_shows_that_the_loop_has_failed_until_its_rerun(flow, console):
+    await flow.save("pages", {"fetch": echo()}, repeat="fetch")
+    await flow.start_saved("pages")
+    first = f"/runs/{flow.id}"
+    await flow.complete({"page": 2})
+    (item,) = await flow.claim()
+    await flow.queue.fail(item.ref, error=ERROR, had_no_effect=True)
+    flow.id = (await flow.list_runs(chain=flow.id))[-1]["id"]
+
+    assert re.search(f"latest is iteration 2: .*{ERROR}", text_of(await console.open(first), ".notice.bad"))
+
+    await flow.rerun(failed=True)
+    for page in range(3, 6):
+        await flow.complete({"page": page})
+    later = await console.open(first)
+    assert "Iteration 2 (rerun)" in text_of(later, "#chain")
+    assert ("Failed" in text_of(later, "#chain"), ERROR in text_of(later)) == (False, False)

@@ -533,7 +533,7 @@ async def test_running_all_again_says_that_it_skips_a_completed_pivot(
 
     dialog = await console.open("/runs/rerun-all?workflow=order")
 
-    assert "past an irreversible step (pivot) is skipped and listed" in text_of(dialog)
+    assert re.search("order: 1 run will be skipped .*pivot", text_of(dialog, ".preview"))
     assert "Skipped 1" in text_of(await console.submit(dialog))
 
 

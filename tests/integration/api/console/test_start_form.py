@@ -9,6 +9,7 @@ from typing import Any, Final, Literal
 import pytest
 from pydantic import BaseModel, Field, ValidationError, create_model
 
+from runlane_sdk._values.annotations import build_input_schema
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import ConsoleClient, form_values, links_of, select, text_of
 from tests.support.registry.triggers import save
@@ -128,14 +129,14 @@ async def test_open_schema_is_entered_as_json(
 
 class Sale(BaseModel):
     price: Decimal = Field(gt=0, le=100)
-    tip: Decimal | None = None
+    tip: Decimal | None = Field(None, max_digits=4, decimal_places=2)
     fees: dict[str, list[Decimal]] = {}
 
 
 async def test_decimal_is_refused_beside_its_field_exactly_if_the_worker_would_refuse_it(
     api: ApiHarness, caller: Caller, console: ConsoleClient
 ) -> None:
-    form = await console.open(await save_form(caller, input_schema=Sale.model_json_schema()))
+    form = await console.open(await save_form(caller, input_schema=build_input_schema(Sale)))
     texts = [
         "-5",
         "0",
@@ -145,6 +146,7 @@ async def test_decimal_is_refused_beside_its_field_exactly_if_the_worker_would_r
         "Infinity",
         "100.01",
         "100",
+        "99.990",
         "0.001",
         " 1.50 ",
         "1e1",
