@@ -202,7 +202,7 @@ class Flow:
         return (await asyncio.to_thread(read_step_payload, _take_anything, request, call))[1]
 
     async def key(self, item: ClaimedItem) -> str:
-        return await read_key(self.runs, item.id)
+        return await read_key(self.runs, item.id, item.workspace_id)
 
     async def count_expiring_jobs(self) -> int:
         """Return how many jobs retention would delete if all ended runs were old, without deleting them."""

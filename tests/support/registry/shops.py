@@ -5,7 +5,9 @@ An order pays through a child with a key, and then ships. A cart is a loop that 
 """
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
 from typing import Any, Final
 from uuid import UUID
 
@@ -14,6 +16,7 @@ from runlane.db.connection import Pool
 from runlane.work.application_events import queue_runs
 from runlane.work.chains import Chain
 from runlane_sdk import ApiError
+from tests.support.factories import insert_workspace
 from tests.support.registry.inline_engines import InlineLinkedEngine
 from tests.support.registry.linked_cases import LinkedEngine, StartedTask
 from tests.support.registry.manual_runs import Flow
@@ -215,6 +218,19 @@ class ServerShop(Shop):
         self.pool = flow.runs.api.pool
         self._loader = loader
         self._backup: dict[str, str] = {}
+        self._other_id: UUID | None = None
+
+    @asynccontextmanager
+    async def in_other_workspace(self) -> AsyncIterator[None]:
+        """Send the block's requests to a second workspace, always the same. The runs of both go on."""
+        own = self.flow.runs
+        self._other_id = self._other_id or await insert_workspace(self.pool, "theirs")
+        async with own.api.caller_in(self._other_id) as caller:
+            self.flow.runs = replace(own, caller=caller)
+            try:
+                yield
+            finally:
+                self.flow.runs = own
 
     async def request(self, path: str, **body: object) -> Any:
         response = await self.flow.runs.caller.http.post(f"/v1/{path}", json=body)

@@ -123,9 +123,9 @@ async def advance_changed_steps(conn: Connection, *, may_be_locked: bool = False
     return bool(steps)
 
 
-async def read_key(runs: Runs, item_id: UUID) -> str:
+async def read_key(runs: Runs, item_id: UUID, workspace_id: UUID | None = None) -> str:
     """Return the idempotency key that the task of a step's item gets."""
-    context = CallContext(runs.api.pool, runs.caller.workspace_id, item_id)
+    context = CallContext(runs.api.pool, workspace_id or runs.caller.workspace_id, item_id)
     return (await task_functions._get_step(context, item_id)).idempotency_key
 
 

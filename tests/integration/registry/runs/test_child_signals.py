@@ -121,9 +121,14 @@ async def test_sender_of_a_kept_signal_cannot_approve_the_parent(server):
     parent = await begin(server, jobs={"open": gate, "paid": call("cart", "open")})
     runs, path = server.flow.runs, f"/v1/runs/{parent}/steps"
 
-    async with runs.api.caller_in(runs.caller.workspace_id, name="sender") as sender:
-        await sender.http.post(f"{path}/click/send", json={"value": "a", "key": "a", "child": "paid"})
-        assert_problem(await sender.http.post(f"{path}/open/approve", json={}), 403, "step.own_run")
+    async with (
+        runs.api.caller_in(runs.caller.workspace_id, name="first") as first,
+        runs.api.caller_in(runs.caller.workspace_id, name="second") as second,
+    ):
+        for sender, value in ((first, "a"), (second, "b")):
+            await sender.http.post(f"{path}/click/send", json={"value": value, "key": value, "child": "paid"})
+        for sender in (first, second):
+            assert_problem(await sender.http.post(f"{path}/open/approve", json={}), 403, "step.own_run")
     async with runs.api.caller_in(runs.caller.workspace_id, name="other") as other:
         assert (await other.http.post(f"{path}/open/approve", json={})).is_success
 
@@ -145,3 +150,36 @@ async def test_each_parent_keeps_its_own_signals(shop):
     await shop.do("open", run_id=ben)
 
     assert await shop.engine.read_argument((await shop.do("add")).id) == "b"
+
+
+async def test_each_child_of_a_parent_gets_its_own_signal(shop):
+    await shop.save("cart", {"inputs": CART["inputs"], "jobs": SINGLE["jobs"]})
+    children = {name: call("cart", "open") for name in ("paid", "paid_too")}
+    parent = await begin(shop, jobs={"open": echo()} | children)
+    assert [await send(shop, parent, name, key="1", child=name) for name in children] == [None] * 2
+
+    await shop.do("open")
+
+    assert await shop.read_statuses(parent) == ["completed"]
+    started = [run.id for run in await shop.list_runs() if run.parent_id]
+    assert {await shop.engine.read_received(each, "click") for each in started} == set(children)
+
+
+async def test_message_counts_once_for_the_iterations_of_a_parent_and_again_for_another_parent(shop):
+    jobs = {"paid": call("cart", keep_completed=True), "again": echo("paid")}
+    parent = await begin(shop, jobs=jobs, repeat="again")
+
+    async def credit_last():
+        return await shop.engine.read_argument((await shop.do("add")).id)
+
+    await send(shop, await find_child(shop), "a", child=None)
+    assert await credit_last() == "a"
+    await shop.do("again", result=ADA)
+    await shop.claim()
+    assert [await send(shop, parent, value) for value in "ab"] == [None] * 2
+    assert await credit_last() == "b"
+    await shop.do("again")
+
+    await send(shop, await begin(shop, jobs=jobs, repeat="again"), "a")
+
+    assert await credit_last() == "a"

@@ -65,7 +65,7 @@ async def test_signals_wait_in_order_and_a_rerun_reads_each_once(shop):
     assert not (await shop.get(failed))["holds_key"]
 
 
-async def test_one_event_says_that_signals_wait(server):
+async def test_one_event_for_each_failure_says_that_signals_wait(server):
     failed = await fail_on_twenty(server)
     assert await list_alerts(server) == []
 
@@ -73,6 +73,29 @@ async def test_one_event_says_that_signals_wait(server):
 
     (alert,) = await list_alerts(server)
     assert f"runlane run cancel {failed} --give-up" in alert
+
+    again = await server.rerun(failed, failed=True)
+    await server.do("add", "fail")
+    await server.claim()
+    earlier = await list_alerts(server)
+    await server.click("4")
+
+    (later,) = set(await list_alerts(server)).difference(earlier)
+    assert f"runlane run cancel {again} --give-up" in later
+
+
+async def test_waiting_start_gives_up_the_loop_of_its_own_workspace_with_what_an_earlier_run_took(server):
+    again = await server.rerun(await fail_on_twenty(server), failed=True)
+    await server.do("add", "fail")
+    async with server.in_other_workspace():
+        theirs = await fail_on_twenty(server)
+
+    await server.request("runs?if_running=wait", definition="cart", input=ADA)
+
+    assert not (await server.get(again))["holds_key"]
+    assert await server.engine.list_unread(again) == ["20"]
+    async with server.in_other_workspace():
+        assert (await server.get(theirs))["holds_key"]
 
 
 async def test_signal_to_the_run_itself_is_still_refused(shop):

@@ -9,7 +9,7 @@ import pytest
 from lanes.tasks.triggers import start_triggered
 from runlane.bridge.bus.audit import AuditContext
 from runlane.registry.runs.cancel import cancel_run
-from runlane.registry.runs.failure_causes import read_error_type
+from runlane.registry.runs.failure_causes import read_error_type, store_causes
 from runlane_sdk._engine.run_state import StopRequest
 from tests.support.registry.failed_orders import (
     DECLINED,
@@ -167,6 +167,11 @@ async def test_filters_and_counts_tell_an_outage_from_a_declined_card(flow: Flow
     assert await _list(flow, error_type="ConnectionError") == [*victims, early]
     assert await _list(flow, failed_step="charge") == [*victims, declined]
     assert await _list(flow, release="shop@2") == [declined]
+    async with flow.runs.api.pool.acquire() as conn:
+        stored = await conn.fetch(CAUSES)
+        await conn.execute(FORGET)
+        await store_causes(conn, dict.fromkeys(row["id"] for row in stored))
+        assert await conn.fetch(CAUSES) == stored, "Runs that fail together get the same causes."
     assert await _rerun(flow, error_type="ConnectionError", failed_step="charge") == (victims, [])
     assert await _rerun(flow, error_type="ConnectionError") == ([*victims, early], [])
 

@@ -62,6 +62,12 @@ async def find_id(runs, key):
     return await runs.api.pool.fetchval("SELECT id FROM api_keys WHERE prefix = $1", key.split("_")[1])
 
 
+async def rotate_as_operator(runs, key):
+    key_id = await find_id(runs, key)
+    async with runs.api.pool.acquire() as conn, conn.transaction():
+        return (await api_keys.rotate_key(conn, key_id, 0, runs.api.app.state.resources.pepper)).plaintext
+
+
 async def test_member_and_their_keys_are_one_person(runs, ana, ben):
     laptop, phone = await ana.issue("laptop"), await ana.issue("phone")
     run_id = await start(runs, laptop)
@@ -82,13 +88,12 @@ async def test_approver_cannot_send_the_value_with_their_key(runs, ana, ben):
 
 @pytest.mark.parametrize("rotator", ["operator", "ben"])
 async def test_rotation_keeps_the_holder_and_adds_a_member_who_rotates(runs, ana, ben, rotator):
-    key_id = await find_id(runs, await ana.issue("laptop"))
+    key = await ana.issue("laptop")
     if rotator == "ben":
-        key = await ben.submit_for_key(f"/keys/{key_id}/rotate")
+        key = await ben.submit_for_key(f"/keys/{await find_id(runs, key)}/rotate")
     else:
-        async with runs.api.pool.acquire() as conn, conn.transaction():
-            key = (await api_keys.rotate_key(conn, key_id, 0, runs.api.app.state.resources.pepper)).plaintext
-    run_id = await start(runs, key)
+        key = await rotate_as_operator(runs, key)
+    run_id = await start(runs, await rotate_as_operator(runs, key))
 
     assert await ana.approve(run_id)
     assert bool(await ben.approve(run_id)) == (rotator == "ben")
@@ -98,7 +103,13 @@ async def test_rotation_keeps_the_holder_and_adds_a_member_who_rotates(runs, ana
 async def test_only_someone_else_marks_a_key_as_a_services_which_frees_its_runs(
     runs, ana, ben, marker, tmp_path
 ):
-    key = await ana.issue("shop")
+    async with (
+        runs.api.caller("theirs") as other,
+        runs.api.caller_in(other.workspace_id, name="shop") as namesake,
+    ):
+        namesake_id = await find_id(runs, namesake.key)
+    await runs.api.pool.execute("UPDATE api_keys SET holder = $2 WHERE id = $1", namesake_id, ANA)
+    key = await rotate_as_operator(runs, await ana.issue("shop"))
     key_id, run_id = await find_id(runs, key), await start(runs, key)
     path = f"/keys/{key_id}/mark-service"
     assert (await ana.browser.submit(path)).status_code == 403
@@ -115,6 +126,7 @@ async def test_only_someone_else_marks_a_key_as_a_services_which_frees_its_runs(
     assert not await ana.approve(run_id)
     audited = "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'key.mark_service'"
     assert await runs.api.pool.fetchval(audited) == 1
+    assert await runs.api.pool.fetchval("SELECT holder FROM api_keys WHERE id = $1", namesake_id) == ANA
 
 
 async def test_key_of_the_same_name_in_another_workspace_counts_for_nothing(runs, ana):

@@ -123,6 +123,39 @@ async def test_replacing_start_waits_for_a_pending_compensation(shop, remedy):
     assert [task.run_id for task in await shop.claim()] == [second]
 
 
+async def test_replacing_start_waits_for_the_compensation_of_a_child(shop):
+    await shop.save("release", {"key": "site", "inputs": BUILD["inputs"], "jobs": {"built": call("build")}})
+    await shop.start("release", branch="main", commit="a")
+    child = (await shop.do("reserve")).run_id
+    second = (await request(shop, "replace", "release", branch="dev", commit="b"))["run_id"]
+    await shop.do("release", "fail")
+
+    assert (await shop.claim(), await shop.read_statuses(second)) == ([], ["accepted"])
+    await shop.post(child, "steps/release/settle", reason="Released by hand")
+    assert await shop.read_statuses(second) == ["running"]
+
+
+@pytest.mark.parametrize("shop", ["server"], indirect=True)
+async def test_debts_waiters_and_holders_count_only_for_their_own_workspace_and_key(shop):
+    async with shop.in_other_workspace():
+        await shop.save("build", BUILD)
+        debtor = await push(shop, "a")
+        await shop.do("reserve")
+        waiter = await push(shop, "b")
+        await shop.do("release", "fail")
+        await shop.claim()
+        await shop.do("reserve", run_id=await push(shop, "x", branch="dev"))
+
+    await shop.do("reserve", run_id=await push(shop, "a"))
+    holder = await push(shop, "b")
+    await shop.do("release")
+    assert [task.run_id for task in await shop.claim()] == [holder]
+
+    async with shop.in_other_workspace():
+        await shop.post(debtor, "steps/release/settle", reason="Released by hand")
+    assert {task.run_id for task in await shop.claim()} == {holder, waiter}
+
+
 async def test_pending_compensation_does_not_hold_up_a_start_that_only_waits(shop):
     first = await push(shop, "a")
     await shop.do("reserve")

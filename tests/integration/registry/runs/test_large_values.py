@@ -4,6 +4,7 @@ import asyncio
 import json
 from asyncio import to_thread
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -162,10 +163,18 @@ async def test_value_stays_until_the_last_run_that_needs_it_has_expired(flow: Fl
     first = flow.id
     await flow.start_saved("keep", text=BIG)
     assert await count_values(flow) == 1
+    async with flow.runs.api.caller("theirs") as other:
+        theirs = Flow(replace(flow.runs, caller=other))
+        await theirs.start(wait=RECEIVE)
+        await theirs.post("steps/wait/send", value=BIG)
+        await theirs.advance()
+    assert await count_values(flow) == 2
 
-    await age_run(flow, first)
+    for run_id in (first, theirs.id):
+        await age_run(flow, run_id)
     await apply_retention(flow, days=1)
 
+    assert await count_values(flow) == 1, "Each workspace holds only its own copy."
     assert (await flow.runs.get(first))["thinned_at"]
     assert (await download(flow, flow.id, (await flow.runs.get(flow.id))["input"]["text"])).json() == BIG
 

@@ -310,12 +310,14 @@ async def test_pivot_is_unknown_again_if_a_person_had_found_no_effect(
 
 
 @pytest.mark.parametrize("is_completed", [True, False])
-async def test_pivot_stays_known_only_if_its_rerun_succeeded_with_the_same_key(
+async def test_pivot_stays_known_only_if_its_last_rerun_succeeded_with_the_same_key(
     flow: Flow, is_completed: bool
 ) -> None:
     await flow.start(ship=SHIP)
     lost = await flow.crash()
     await settle(flow, "ship", took_effect=False)
+    await flow.rerun(failed=True)
+    await flow.queue.fail(*(item.ref for item in await flow.claim()), had_no_effect=True)
     await flow.rerun(failed=True)
     (again,) = await flow.claim()
     assert await flow.key(again) == await flow.key(lost)
@@ -346,11 +348,14 @@ async def test_parent_names_its_child_that_owes_and_cannot_go_on(flow: Flow) -> 
     assert "pending compensation" not in (await read_run(flow))["status_text"]
 
 
-@pytest.mark.parametrize("tolerance", [{}, {"tolerance": 1}])
+@pytest.mark.parametrize(("tolerance", "is_grandchild"), [({}, False), ({"tolerance": 1}, False), ({}, True)])
 async def test_parent_owes_its_undo_if_the_step_of_its_child_has_none(
-    flow: Flow, tolerance: dict[str, int]
+    flow: Flow, tolerance: dict[str, int], is_grandchild: bool
 ) -> None:
-    await flow.save("kid", {"work": echo() | tolerance})
+    await flow.save("grandkid", {"work": echo()})
+    await flow.save(
+        "kid", {"work": CHILD | {"config": {"workflow": "grandkid"}} if is_grandchild else echo() | tolerance}
+    )
     undo = REFUND | {"undoes": "kid", "run": echo()["run"]}
     await flow.start(kid=CHILD, refund=undo, after=echo("kid"))
     lost = await flow.crash()

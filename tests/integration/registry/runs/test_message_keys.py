@@ -63,11 +63,14 @@ def test_step_below_several_messages_has_one_seed_in_every_order():
     assert combine_seeds(seeds[:2]) != combine_seeds(seeds[1:])
 
 
-async def test_equal_message_keys_of_two_accounts_give_different_keys(server):
+async def test_equal_message_keys_of_two_accounts_or_workspaces_give_different_keys(server):
     await server.click("a")
     await server.click("a", "ben")
+    async with server.in_other_workspace():
+        await server.save("cart", CART)
+        await server.click("a")
 
-    assert len({task.key for task in await server.find("add")}) == 2
+    assert len({task.key for task in await server.find("add")}) == 3
 
 
 async def bill(server, *signals):

@@ -113,14 +113,14 @@ async def test_signal_is_accepted_while_its_new_run_waits(server):
     assert len(await server.find("add")) == 1
 
 
-@pytest.mark.parametrize("guard", GUARDS)
-async def test_cancelled_attempt_holds_up_no_other_workspace(flow, guard):
-    await cancel_at_work(flow, WORK, **GUARDS[guard])
+@pytest.mark.parametrize("guards", [GUARDS["key"], GUARDS["key"] | GUARDS["limit"]], ids=["key", "both"])
+async def test_cancelled_attempt_holds_up_no_other_workspace(flow, guards):
+    await cancel_at_work(flow, WORK, **guards)
 
     async with flow.runs.api.caller("theirs") as other:
         theirs = Flow(replace(flow.runs, caller=other))
         theirs.stops_at_once = False
-        await theirs.save("export", WORK, **GUARDS[guard])
+        await theirs.save("export", WORK, **guards)
         await theirs.start_saved("export")
 
         assert await theirs.state() == ("running", [])

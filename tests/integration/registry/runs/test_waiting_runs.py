@@ -200,6 +200,22 @@ async def test_child_waits_for_its_key_and_reuses_the_result(shop: Shop) -> None
     assert (await shop.get(second))["owed_undos"] == []
 
 
+async def test_child_neither_reuses_nor_yields_to_the_run_of_another_workspace(server: ServerShop) -> None:
+    order = await server.order()
+    ours = await server.do("charge", "fail")
+    async with server.in_other_workspace():
+        await server.save("payment", PAYMENT)
+        await server.start("payment", order="7", shop="a")
+        theirs = await server.pay("ch_theirs")
+
+    rerun = await server.rerun(order, failed=True)
+    resumed = await server.pay("ch_ours")
+
+    assert resumed.key == ours.key != theirs.key
+    steps = (await server.get(rerun))["steps"]
+    assert [step["result"] for step in steps if step["step_id"] == "paid"] == ["ch_ours"]
+
+
 async def test_waiting_child_names_the_run_in_its_way_and_can_be_cancelled(server: ServerShop) -> None:
     holder = await server.start("payment", order="7", shop="a")
     order = await server.order()
@@ -497,6 +513,30 @@ async def test_signal_starts_a_loop_and_outlives_one_that_completes(shop: Shop) 
     assert len(await _list_ids(shop, "cart")) == 3
 
 
+async def test_no_sender_of_the_signals_that_start_a_new_loop_can_approve_it(server: ServerShop) -> None:
+    gate = GATE | {"needs": ["click"], "config": {"prevent_self_approval": True}}
+    await server.save("cart", CART, jobs={"click": {"run": "receive"}, "gate": gate, "add": echo("gate")})
+    api, workspace_id = server.flow.runs.api, server.flow.runs.caller.workspace_id
+
+    async def post(name: str, path: str, **body: object) -> Any:
+        async with api.caller_in(workspace_id, name=name) as caller:
+            return (await caller.http.post(f"/v1/runs/{path}", json=body)).json().get("code")
+
+    async def approve(name: str) -> Any:
+        return await post(name, f"{(await _list_ids(server, 'cart'))[-1]}/steps/gate/approve")
+
+    for name in ("ana", "ben", "cy"):
+        signal = {"step_id": "click", "value": name, "key": name}
+        assert not await post(
+            name, "signal-with-start", start={"definition": "cart", "input": ADA}, signal=signal
+        )
+    assert not await approve("dee")
+
+    await server.do("add")
+
+    assert [await approve(name) for name in ("ben", "cy", "dee")] == ["step.own_run", "step.own_run", None]
+
+
 async def test_alert_says_why_a_signal_could_not_start_a_new_loop(server: ServerShop) -> None:
     first, _ = [await server.click(value) for value in "ab"]
     await server.save("cart", CART, repeat=None)
@@ -565,6 +605,8 @@ async def test_clicks_that_race_a_checkout_each_reach_one_cart(server: ServerSho
 
 
 async def test_runs_begin_in_order_within_their_limit(shop: Shop) -> None:
+    await shop.save("review", {"concurrency": 1, "jobs": {"gate": GATE}})
+    await shop.start("review")  # Its workflow has another `per`.
     await shop.save("export", {"concurrency": 2, "per": "customer", "jobs": {"work": echo()}})
     runs = [await shop.start("export", **ADA) for _ in range(5)]
     other = await shop.start("export", customer="ben")
@@ -589,6 +631,11 @@ async def test_each_workspace_has_its_own_places(flow: Flow) -> None:
 
         for each in (flow, theirs):
             assert [run["status"] for run in await each.list_runs()] == ["running", "accepted"]
+
+        await flow.save("export", {"gate": GATE}, concurrency=2)
+
+        assert [run["status"] for run in await flow.list_runs()] == ["running", "running"]
+        assert [run["status"] for run in await theirs.list_runs()] == ["running", "accepted"]
 
 
 async def test_only_the_oldest_queued_run_is_woken_and_only_for_a_free_place(flow: Flow) -> None:
@@ -665,6 +712,13 @@ async def test_backfill_runs_each_missing_time_once_and_in_order(server: ServerS
     times = [datetime(2026, 2, day, 15, tzinfo=UTC) for day in range(1, 6)]
     await server.request("runs", definition="report", scheduled_at=times[1].isoformat())
     await server.do("sum")
+    await server.request(
+        "runs", definition={"name": "other", "jobs": {"gate": GATE}}, scheduled_at=times[2].isoformat()
+    )
+    async with server.in_other_workspace():
+        await server.request(
+            "runs", definition={"name": "report", "jobs": {"gate": GATE}}, scheduled_at=times[3].isoformat()
+        )
 
     first = await server.request(f"{path}/backfill", start="2026-02-02", end="2026-02-05")
     second = await server.request(f"{path}/backfill", start="2026-02-04", end="2026-02-06")
@@ -691,6 +745,22 @@ async def test_backfill_can_be_cancelled_and_requested_again(server: ServerShop)
 
     assert (cancelled.json(), await server.claim()) == ({"skipped": 2}, [])
     assert len((await server.request(f"{path}/backfill", **days))["queued"]) == 2
+
+
+async def test_two_schedules_of_one_workflow_have_their_own_backfills(server: ServerShop) -> None:
+    first = await _create_schedule(server)
+    second = await server.request("schedules", name="early", definition="report", cron="0 0 1-9 * *")
+    for path in (first, f"schedules/{second['id']}"):
+        await server.request(f"{path}/backfill", start="2026-02-01", end="2026-02-02")
+    tasks = await server.claim()
+    assert len(tasks) == 2
+
+    cancelled = await server.flow.runs.caller.http.delete(f"/v1/{first}/backfill")
+    for task in tasks:
+        await server.engine.finish(task.id, "complete", None)
+
+    assert cancelled.json() == {"skipped": 1}
+    assert (await server.get((await server.do("sum")).run_id))["schedule_id"] == second["id"]
 
 
 @pytest.mark.parametrize(

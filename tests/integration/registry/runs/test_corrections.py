@@ -1,0 +1,48 @@
+"""A corrected run replaces a failed one, also across several corrections and levels of children."""
+
+from uuid import UUID
+
+import pytest
+
+from tests.support.registry.shops import call
+from tests.support.registry.task_steps import echo
+
+pytestmark = pytest.mark.integration
+
+MAIL = {"jobs": {"send": echo()}}
+
+
+async def correct(server, run_id, workflow):
+    await server.claim()
+    return UUID((await server.request("runs", definition=workflow, corrects=str(run_id)))["run_id"])
+
+
+async def test_parent_takes_the_result_of_the_last_correction_and_its_rerun(server):
+    await server.save("mail", MAIL)
+    await server.save("notice", {"jobs": {"sent": call("mail", result="send")}})
+    parent = await server.start("notice")
+    for _ in range(2):
+        await correct(server, (await server.do("send", "fail")).run_id, "mail")
+    await server.rerun((await server.do("send", "fail")).run_id, failed=True)
+    await server.do("send", result="delivered")
+
+    rerun = await server.get(await server.rerun(parent, failed=True))
+
+    assert (rerun["status"], rerun["steps"][0]["result"]) == ("completed", "delivered")
+    assert await server.claim() == []
+
+
+async def test_correction_of_a_parent_covers_each_failed_descendant_and_no_completed_one(server):
+    await server.save("mail", MAIL)
+    await server.save("notice", {"jobs": {name: call("mail") for name in "abc"}})
+    await server.save("campaign", {"jobs": {"told": call("notice")}})
+    root = await server.start("campaign")
+    for task, outcome in zip(await server.claim(), ("complete", "fail", "fail"), strict=True):
+        await server.engine.finish(task.id, outcome, None)
+    await server.claim()
+    family = await server.list_runs()
+
+    new = str(await correct(server, root, "mail"))
+
+    found = [(run.status, (await server.get(run.id))["redone_by"]) for run in family]
+    assert sorted(found) == [("completed", None), *[("failed", new)] * 4]
