@@ -202,6 +202,14 @@ async def test_apply_changes_only_what_differs_and_revives_no_password(
     assert "rotated or revoked" in (await operator.run("credential", "apply", url=second)).err
     assert "at least 24" in (await operator.run("credential", "apply", url=operator.build_url("short"))).err
 
+    third, fourth = operator.build_url("c" * 24), operator.build_url("d" * 24)
+    await operator.run("credential", "apply", "--workspace", "test", "--workspace", "staging", url=third)
+    await operator.run("credential", "apply", url=fourth)
+
+    for retired in (first, second, third):
+        assert "rotated or revoked" in (await operator.run("credential", "apply", url=retired)).err
+    assert await list_visible(fourth) == ["staging", "test"]
+
 
 async def test_helm_job_has_only_the_secrets_that_apply_needs(operator: Operator, tmp_path: Path) -> None:
     template = (ROOT / "deploy/helm/templates/credentials.yaml").read_text()
@@ -250,13 +258,32 @@ async def test_doctor_names_a_worker_without_a_credential(operator: Operator, po
     assert await check_worker_roles(operator.settings) == []
 
 
-async def test_migration_recreates_the_roles_after_a_restore(operator: Operator, stack: Stack) -> None:
-    url = await operator.get_url("create")
-    await execute_as_admin(stack, f"DROP ROLE {urlsplit(url).username}")
+async def test_revocation_ends_only_the_workers_of_its_credential(
+    operator: Operator, pool: Pool, workspace_id: UUID, tmp_path: Path
+) -> None:
+    other = Operator(operator.settings, tmp_path)
+    for each in (operator, other):
+        url = await each.get_url("create")
+        async with open_connection(url) as conn:
+            await register_codecs(conn)
+            await register_kinds(conn, [BILL], each.name, scope=[workspace_id])
+
+    await operator.get_url("revoke")
+
+    online = "SELECT array_agg(worker) FROM work_kinds WHERE live_until > now()"
+    assert (await pool.fetchval(online), await list_visible(url)) == ([other.name], ["test"])
+
+
+async def test_migration_recreates_the_roles_after_a_restore(
+    operator: Operator, stack: Stack, tmp_path: Path
+) -> None:
+    urls = [await each.get_url("create") for each in (operator, Operator(operator.settings, tmp_path))]
+    for url in urls:
+        await execute_as_admin(stack, f"DROP ROLE {urlsplit(url).username}")
 
     assert (await operator.run("migrate")).code == 0
 
-    assert await list_visible(url) == ["test"]
+    assert [await list_visible(url) for url in urls] == [["test"]] * 2
 
 
 async def test_local_installation_replaces_a_revoked_password(operator: Operator, tmp_path: Path) -> None:

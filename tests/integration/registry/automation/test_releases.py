@@ -23,6 +23,7 @@ from runlane_sdk.kinds import OpenPayload, WorkKind
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.cli import Terminal
 from tests.support.console.client import links_of, signed_in, text_of
+from tests.support.factories import insert_workspace
 from tests.support.registry.fake_workers import FakeWorker
 from tests.support.registry.triggers import end_runs
 
@@ -354,8 +355,28 @@ async def test_first_release_adopts_workflows_that_have_no_release(api: ApiHarne
 
 async def test_moved_application_without_a_name_keeps_its_workflows(api: ApiHarness, caller: Caller) -> None:
     old = replace(load("old"), is_unnamed=True)
+    early, moved = (replace(load(revision), application="store") for revision in ("early", "new"))
+    elsewhere = replace(worker("old", mail=None), scope=[await insert_workspace(api.pool, "theirs")])
+    assert await apply(api, old.renew, early.renew) == ["old"], "Its worker is still running."
 
-    assert await apply(api, old.renew, old.stop, replace(load("new"), application="store").renew) == ["new"]
+    assert await apply(api, elsewhere.renew, old.stop, moved.renew) == ["new"]
+
+
+async def test_two_applications_deploy_and_roll_back_separately(api: ApiHarness, caller: Caller) -> None:
+    first, second = (
+        replace(worker(revision, invoices=build("invoice", step_id)), application="billing")
+        for revision, step_id in (("old", "first"), ("new", "second"))
+    )
+    assert await apply(api, load("old").renew, first.renew, load("new").renew, second.renew) == [
+        "second",
+        "new",
+    ]
+
+    (await roll_back(caller)).raise_for_status()
+
+    assert await apply(api) == ["second", "old"]
+    releases = (await caller.http.get("/v1/releases")).json()["items"]
+    assert [each["name"] for each in releases if each["is_current"]] == ["billing@new", "shop@old"]
 
 
 async def test_application_with_other_modules_takes_nothing_from_an_unnamed_one(

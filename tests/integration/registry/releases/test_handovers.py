@@ -154,14 +154,23 @@ paid = order.child("paid", payment)
 
 
 async def test_parent_stays_open_if_its_child_cannot_follow(shop: Shop) -> None:
-    source = ORDER + 'parent = Workflow("parent")\nparent.child("ordered", order)\n'
+    source = f"""{ORDER}
+calm = Workflow("calm")
+calm.wait("pause", "30d")
+
+parent = Workflow("parent")
+parent.child("fitting", calm)
+parent.child("ordered", order, keep_completed=True)
+"""
     await shop.serve("1", source)
     run_id = await shop.start("parent")
-    await until(lambda: shop.pool.fetchval("SELECT true FROM jobs WHERE step_id = 'review'"))
+    await until(
+        lambda: shop.pool.fetchval("SELECT count(*) = 2 FROM jobs WHERE step_id IN ('pause', 'review')")
+    )
     await shop.replace("2", change(source, ("-> int", "-> str"), ("result: int", "result: str")))
 
     refusal = await move(shop, run_id)
 
     assert refusal["code"] == "run.no_fit"
     assert "cannot be moved" in refusal["detail"]
-    assert await shop.pool.fetchval("SELECT count(*) FROM job_histories WHERE closed_at IS NULL") == 2
+    assert await shop.pool.fetchval("SELECT count(*) FROM job_histories WHERE closed_at IS NULL") == 3

@@ -12,10 +12,13 @@ from pydantic import create_model
 
 from runlane.db.connection import Pool
 from runlane.registry.releases import model
+from runlane.registry.releases.queries import list_releases
 from runlane.work import triggers
 from runlane.work.applications import register_kinds, remove_replaced
 from runlane.work.registry import load_kinds, load_peer_kinds
+from runlane.work.release_tasks import load_versions
 from runlane_sdk import Workflow, task
+from runlane_sdk._transport.protocol import TaskTypes
 from runlane_sdk.kinds import KindSpec
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.factories import insert_workspace
@@ -208,6 +211,43 @@ async def test_release_that_is_replaced_under_another_credential_is_deployed_in_
     assert await deploy(pool, load("1", production), load("2", production)) == {
         "production": "2",
         "staging": "3",
+    }
+
+
+async def test_workflow_is_scheduled_removed_and_revived_only_in_its_own_workspace(pool: Pool) -> None:
+    a, b = [await insert_workspace(pool, name) for name in "ab"]
+    workers = [load("1", [each], cron="0 6 * * *") for each in (a, b)]
+    scheduled = "SELECT ARRAY(SELECT workspace_id FROM schedules WHERE deleted_at IS NULL ORDER BY 1)"
+    saved = "SELECT array_agg(id) FROM workflow_definitions WHERE workspace_id = $1"
+    await deploy(pool, *workers)
+    definitions = await pool.fetchval(saved, a)
+    assert await pool.fetchval(scheduled) == [a, b]
+    async with pool.acquire() as conn:
+        (release,) = await list_releases(conn, a, is_complete=True)
+    assert release.workers == [workers[0].worker]
+
+    assert await deploy(pool, replace(load("2", [b]), workflows=[])) == {"a": "1"}
+    assert await pool.fetchval(scheduled) == [a]
+
+    assert await deploy(pool, replace(load("2", [a]), workflows=[]), load("3", [a])) == {"a": "3"}
+    assert await pool.fetchval(saved, a) == definitions
+
+
+async def test_versions_of_a_task_belong_to_one_application_in_one_workspace(pool: Pool) -> None:
+    a, b = [await insert_workspace(pool, name) for name in "ab"]
+    for workspace_id, release in ((a, "shop@1"), (b, "shop@2"), (a, "shop@2"), (a, "crm@3"), (b, "shop@1")):
+        application, revision = release.split("@")
+        tasks = {"mail": TaskTypes(signature=revision)}
+        await deploy(
+            pool, FakeWorker(uuid4().hex, application, revision, [application], [], tasks, [workspace_id])
+        )
+
+    async with pool.acquire() as conn:
+        found = await load_versions(conn, [a, b], "shop", ["mail"])
+
+    assert {key: [each.release for each in versions] for key, versions in found.items()} == {
+        (a, "mail"): ["shop@1", "shop@2"],
+        (b, "mail"): ["shop@2", "shop@1"],
     }
 
 
