@@ -10,8 +10,8 @@ pytestmark = pytest.mark.integration
 
 ADD_HOSTS = """
 WITH a AS (
-  INSERT INTO assets (workspace_id, target_id, value, tags, first_seen, last_seen)
-  SELECT workspace_id, id, name || '.lab.test', ARRAY[tag], now(), now()
+  INSERT INTO assets (workspace_id, target_id, network_id, value, tags, first_seen, last_seen)
+  SELECT workspace_id, id, network_id, name || '.lab.test', ARRAY[tag], now(), now()
   FROM targets, (VALUES ('wiki', 'staff'), ('app', 'staff'), ('www', 'public')) v (name, tag)
   WHERE workspace_id = $1 RETURNING id, value)
 INSERT INTO asset_services (workspace_id, asset_id, port, protocol, access, title, first_seen, last_seen)
@@ -98,6 +98,29 @@ async def test_decision_changes_one_port_of_one_host_and_outlasts_the_host(api, 
     }
     await decide(caller, "undecided", *before)
     assert await read_ports(caller) == before
+
+
+async def test_declaration_and_decision_apply_only_in_their_own_network(api, caller):
+    await caller.http.post("/v1/networks", json={"name": "office", "cidrs": ["10.1.0.0/16"]})
+    await caller.http.post("/v1/targets", json={"value": "lab.test", "network": "office"})
+    await add_hosts(api, caller)
+
+    async def list_ssh_ports():
+        rows = (await caller.http.get("/v1/open-ports", params={"port": 22})).json()["items"]
+        return [row for row in rows if row["host"] == "www.lab.test"]
+
+    saved = (
+        await caller.http.put("/v1/declarations", json={"ports": "443,8443", "network": "office"})
+    ).json()
+    ids = {row["standing"]: row["id"] for row in await list_ssh_ports()}
+    assert (saved["violation_count"], sorted(ids)) == (2, ["port_not_allowed", "undeclared"])
+
+    choices = {ids["port_not_allowed"]: "intended", ids["undeclared"]: "private"}
+    for service_id, choice in choices.items():
+        await caller.http.post("/v1/open-ports/decisions", json={"services": [service_id], "choice": choice})
+
+    decisions = {row["id"]: row["decision"] for row in await list_ssh_ports()}
+    assert [decisions[each] for each in choices] == ["open", "closed"]
 
 
 async def test_accepting_a_public_front_page_keeps_the_other_paths_private(api, caller):

@@ -118,6 +118,19 @@ async def test_adding_a_finding_again_erases_nothing(
     }
 
 
+async def test_each_finding_that_a_file_enters_again_keeps_its_own_text(importer: Importer) -> None:
+    for rows in ("A,high,a.test,First\nB,critical,a.test,Second", "A,low,a.test,\nB,medium,a.test,"):
+        await importer.run(f"Title,Severity,Host,Description\n{rows}".encode())
+
+    assert await importer.rows(
+        """SELECT description, (SELECT comment FROM finding_activity WHERE finding_id = v.id)
+           FROM vulnerabilities v"""
+    ) == {
+        ("First", "It was entered again.\nPrevious severity: high"),
+        ("Second", "It was entered again.\nPrevious severity: critical"),
+    }
+
+
 async def test_older_file_replaces_nothing_and_does_not_say_that_it_did(importer: Importer) -> None:
     for row in ("A,high,a.test,2026-03-14", "A,low,a.test,2026-01-02"):
         await importer.run(f"Title,Severity,Host,Date\n{row}".encode())

@@ -156,13 +156,19 @@ async def test_missing_old_and_foreign_marks_prove_nothing(pool, settings, place
     assert not await check(pool, [stream, bucket])
     assert not await has_lost_commits(settings)
     assert await marks.read_marks([bucket]) == {bucket.name: foreign}
+    with pytest.raises(Conflict, match=bucket.name):
+        await marks.require_own([stream, bucket], workspace_id)
+    assert await marks.reclaim([stream, bucket], workspace_id) == [bucket.name]
 
 
 async def test_backup_from_before_the_first_check_is_noticed_by_a_later_mark(pool, places, workspace_id):
     later = Mark(installation=workspace_id, progress=datetime.now(UTC) + timedelta(hours=1))
     await marks.write_marks(places[:1], later)
+    await marks.write_marks(
+        places[1:2], Mark(installation=workspace_id, progress=datetime(2020, 1, 1, tzinfo=UTC))
+    )
 
-    assert await check(pool, places[:1])
+    assert await check(pool, places[:2])
     assert not await check(pool, places[:1])
 
 

@@ -218,6 +218,28 @@ async def test_deliveries_can_be_inspected_and_replayed(api: ApiHarness, caller:
     assert len(audited) == 2
 
 
+async def test_delivery_links_to_the_last_redelivery_of_its_own_event_and_webhook(
+    api: ApiHarness, caller: Caller
+) -> None:
+    async def list_successors(hook: object) -> dict[str, str | None]:
+        rows = (await caller.http.get(f"{PATH}/{hook}/deliveries")).json()["items"]
+        return {row["id"]: row["successor_id"] for row in rows}
+
+    async with open_deliveries(api, caller) as harness:
+        hook, other = [await harness.add_webhook(UNREACHABLE_URL) for _ in range(2)]
+        await harness.enqueue(*(cancelled(caller.workspace_id) for _ in range(2)))
+    replayed, untouched = await list_successors(hook)
+
+    copies = []
+    for _ in range(2):
+        await api.pool.execute("UPDATE deliveries SET state = 'failed', ended_at = now()")
+        copies.append((await caller.http.post(f"/v1/deliveries/{replayed}/replay", json={})).json()["id"])
+
+    first, last = copies
+    assert await list_successors(hook) == {replayed: last, first: last, last: None, untouched: None}
+    assert list((await list_successors(other)).values()) == [None, None]
+
+
 async def test_read_only_key_sees_masked_urls(api: ApiHarness, caller: Caller) -> None:
     token = "XQ4f9sYc7hQ2LmZ8wpB3"
     url = f"https://hooks.example.com:8443/in/{token}"

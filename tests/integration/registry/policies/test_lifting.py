@@ -580,15 +580,18 @@ async def test_new_target_cannot_bring_back_protected_hosts(
         assert_lifts_nothing(response)
 
 
-async def test_tagged_host_is_remembered_until_its_policy_is_deleted(estate: Estate) -> None:
+async def test_tagged_host_is_remembered_until_its_last_policy_is_deleted(estate: Estate) -> None:
     targets = await estate.add_targets("a.test")
     await estate.add_host("a.test", "pay.a.test", tags="fragile")
     policy_id = await estate.restrict(tags=["fragile"])
+    pause_id = await estate.restrict("pause", tags=["fragile"])
     await estate.send("DELETE", f"targets/{targets['a.test']}")
 
     assert_lifts_nothing(await estate.create("www.pay.a.test"))
     assert_refused(await estate.create("a.test"), "pay.a.test")
     await estate.send("DELETE", f"exclusions/{policy_id}")
+    assert_refused(await estate.create("a.test"), "pay.a.test")
+    await estate.send("DELETE", f"pauses/{pause_id}")
     assert_lifts_nothing(await estate.create("a.test"))
     assert await estate.api.pool.fetchval("SELECT count(*) FROM former_coverage") == 0
 

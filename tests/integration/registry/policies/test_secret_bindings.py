@@ -158,6 +158,8 @@ async def test_schedule_cannot_be_pointed_elsewhere(admin, analyst):
 
 
 async def test_secret_that_is_added_to_a_scheduled_definition_skips_the_firing(harness, admin, analyst):
+    async with harness.api.caller("theirs") as other:
+        (await save(other, LOGIN | {"login_sites": ["mine.test"]})).raise_for_status()
     await save(analyst, {})
     created = await harness.create(definition="mine", scope={"targets": ["mine.test"]})
 
@@ -230,3 +232,21 @@ async def test_binding_ends_with_its_secret_and_stays_in_its_workspace(harness, 
     await set_secret(admin)
 
     assert_problem(await start(analyst, "shop.test"), 403, "secret.unbound")
+
+
+async def test_each_secret_has_its_own_destinations(admin, analyst):
+    mail = {"headers": {"X-Mail": {"secret_ref": "mail"}}}
+    both = {"headers": LOGIN["headers"] | mail["headers"]}
+    (await admin.http.put("/v1/secrets/mail", json={"value": "h3Vd-8pYs2KxQ7"})).raise_for_status()
+    (await start(admin, "shop.test", mail)).raise_for_status()
+    assert_problem(await start(analyst, "shop.test", both), 403, "secret.unbound")
+
+    (await start(admin, "mine.test", both)).raise_for_status()
+
+    listed = (await admin.http.get("/v1/secrets")).json()["items"]
+    assert {each["name"]: each["destinations"] for each in listed} == {
+        "mail": ["host mine.test", "host shop.test"],
+        "shop": ["host mine.test"],
+    }
+    await admin.http.delete("/v1/secrets/mail")
+    assert await list_destinations(admin) == ["host mine.test"]
