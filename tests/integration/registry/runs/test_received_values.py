@@ -219,11 +219,17 @@ async def test_approver_sees_the_values_of_guarded_steps_and_cannot_send_them(fl
     review = {"run": "approval", "config": {"prevent_self_approval": True}}
     receiving = {name: {"run": "receive"} for name in ("account", "amount", "aside")}
     await flow.start(
-        None, review=review, payment=PAYMENT, pay=echo("payment", "account", "amount"), **receiving
+        None,
+        review=review,
+        audit=review,
+        payment=PAYMENT,
+        pay=echo("payment", "account", "amount", "audit"),
+        **receiving,
     )
     async with (
         flow.runs.api.caller_in(flow.runs.caller.workspace_id, name="ana") as ana,
         flow.runs.api.caller_in(flow.runs.caller.workspace_id, name="bo") as bo,
+        flow.runs.api.caller_in(flow.runs.caller.workspace_id, name="cy") as cy,
     ):
         await flow.post("steps/account/send", bo, value="DE89")
 
@@ -235,6 +241,8 @@ async def test_approver_sees_the_values_of_guarded_steps_and_cannot_send_them(fl
         }
         assert_problem(await flow.post("steps/review/approve", bo), 403, "step.own_run")
         assert (await flow.post("steps/review/approve", ana)).is_success
+        assert (await flow.post("steps/audit/approve", cy)).is_success
+        assert_problem(await flow.post("steps/amount/send", cy, value=1), 403, "step.own_run")
         for step_id in ("amount", "payment"):
             assert_problem(await flow.post(f"steps/{step_id}/send", ana, value=1), 403, "step.own_run")
             assert (await flow.post(f"steps/{step_id}/send", bo, value=1)).is_success

@@ -418,6 +418,20 @@ async def test_run_that_the_server_starts_keeps_its_keys_after_a_restore(
     assert (await finish(), len(set(before))) == (before, 3)
 
 
+async def test_one_event_or_origin_gives_each_workflow_and_workspace_its_own_keys(server: ServerShop) -> None:
+    definition = {"on": "emitted:due", "jobs": {"add": echo()}}
+    async with server.in_other_workspace():
+        await server.save("report", definition)
+        await server.follow_up("report", origin="step/1")
+    for name in ("report", "invoice"):
+        await server.save(name, definition)
+        await server.follow_up(name, origin="step/1")
+
+    await server.request("events", name="due")
+
+    assert len({task.key for task in await server.claim()}) == 5
+
+
 async def _start_cart(shop: Shop, *values: str) -> UUID:
     """Start a cart that is processing the first of these values."""
     cart = await shop.start("cart", **ADA)
