@@ -94,6 +94,12 @@ CASES: dict[str, tuple[Sequence[Cause], str]] = {
     "claimed and reference removed": ([claim(0.5), miss(1, Proof.CHECK), miss(2, Proof.CHECK)], "resolved"),
     "claimed by its owner": ([claim(1), report(2), claim(3)], "closed"),
     "claimed after a report": ([report(1), claim(2)], "closed"),
+    "claimed, reported and silent": ([claim(1), report(2), miss(3)], "closed"),
+    "claimed and moved": ([claim(1), replace(miss(2), kind=CauseKind.MOVE)], "closed"),
+    "claimed before a report": ([report(2), claim(1)], "open"),
+    "claimed after the end": ([*DAILY, claim(16)], "closed"),
+    "claimed for weeks and one pass": ([claim(0.5), *DAILY, miss(16, Proof.CHECK)], "open"),
+    "claimed between two passes": ([miss(1, Proof.CHECK), claim(2), miss(3, Proof.CHECK)], "open"),
     "claimed in a retest": ([replace(claim(1), is_rescan=True, is_retest=True)], "open"),
     "claimed and released": ([claim(0.2), see(0.5), *DAILY], "closed"),
     "fourteen daily scans": (DAILY[:14], "open"),
@@ -190,6 +196,14 @@ def test_claim_is_announced_once_whatever_people_answer() -> None:
         announcements.append(decision.explanation)
 
     assert announcements == ["Reason.", *[None] * 5]
+
+
+def test_claim_at_one_of_two_locations_is_what_the_finding_says() -> None:
+    claimed = replace(claim(2), reason="Somebody has claimed it.", location_ids={SECOND.id})
+
+    finding = apply([miss(1, of=FIRST), claimed], replace(FINDING, locations=[FIRST, SECOND]))
+
+    assert (finding.is_claimed, finding.status_reason) == (True, claimed.reason)
 
 
 TIMES = st.floats(0.1, 40)

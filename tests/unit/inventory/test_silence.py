@@ -102,6 +102,10 @@ OUTAGES = {
     "name-and-route": [vanished(ONE), host(TWO)],
     "names-beside-an-answer": [vanished(ONE, 8), vanished(TWO, 8), live(NEIGHBOR)],
     "name-retested-before": [replace(vanished(ONE, 5), gone_at=None), vanished(FAR)],
+    "private-addresses-in-turn": [host(ONE, days=3), replace(host(FAR), target_id=UUID(int=2))],
+    "subnet-in-turn": [host("11.0.1.1", days=3), host("11.0.1.200"), live("11.0.2.1")],
+    "ipv6-subnet-in-turn": [host("2a00::1", days=3), host("2a00::1:0:0:2"), live("2a00:0:0:1::1")],
+    "target-in-turn": [replace(host(PUBLIC[n], days=1 + 2 * n), target_id=UUID(int=2)) for n in range(2)],
     "name-retested-since": [replace(vanished(ONE), gone_at=NOW), vanished(FAR)],
 }
 RETIREMENTS = {
@@ -118,6 +122,10 @@ RETIREMENTS = {
     "names-in-turn": [vanished(ONE, 2), vanished(TWO)],
     "two-names-of-a-host": [vanished(ONE), vanished(ONE)],
     "two-addresses-of-a-name": [replace(vanished(each), asset_id=UUID(int=2)) for each in (ONE, TWO)],
+    "new-names-beside-an-answer": [vanished(ONE), vanished(TWO), live(NEIGHBOR)],
+    "aliases-of-answering-addresses": [first_miss(ONE), first_miss(TWO), live(ONE), live(TWO)],
+    "names-months-apart": [replace(vanished(ONE, 60), gone_at=None), vanished(FAR)],
+    "in-two-networks": [host(ONE), replace(host(TWO), network_id=UUID(int=3))],
     "renamed": [vanished(ONE, 8), vanished(TWO, 8), live(ONE), live(TWO)],
 }
 

@@ -80,6 +80,15 @@ PLACES: dict[str, tuple[dict[str, Reply], str]] = {
         },
         "/shop/v1",
     ),
+    "behind-a-json-front-page": ({"/": as_json({"name": "shop"}), "/q/openapi": DOCUMENT}, ""),
+    "viewer-below-its-path": (
+        {
+            "/docs": Reply(status=302, headers={"Location": "/docs/index.html"}),
+            "/docs/index.html": viewer('<redoc spec-url="/y.json"></redoc>'),
+            "/y.json": DOCUMENT,
+        },
+        "",
+    ),
     "undeclared-prefix": ({"/api/openapi.json": DOCUMENT}, "/api"),
     "redoc": ({"/docs": viewer('<redoc spec-url="/x/y.json"></redoc>'), "/x/y.json": DOCUMENT}, ""),
     "swagger-ui": (
@@ -146,6 +155,8 @@ DENIALS = {
     "401": as_json({}, 401),
     "403": as_json({"detail": "No"}, 403),
     "login-redirect": Reply(status=302, headers={"Location": "/login?next=/orders"}),
+    "provider-redirect": Reply(status=302, headers={"Location": "https://sso.other.test/start"}),
+    "login-page": page("<title>Sign in</title><form><input name=user><input type=password></form>"),
     "error-with-200": as_json({"code": 401, "data": None}),
     "missing-header": as_json({"detail": [{"loc": ["header", "x-api-key"]}]}, 422),
 }
@@ -189,6 +200,44 @@ async def test_a_web_servers_own_denial_is_no_verified_fix() -> None:
     _, done, _ = await scan(routes, earlier="/orders", only=[CHECK])
 
     assert done.coverage["verified"] == []
+
+
+@pytest.mark.parametrize(
+    "routes",
+    [
+        {},
+        {"/orders": Reply(b"Gone", 410)},
+        {"/openapi.json": as_json(describe({"/orders": {"get": {}}})), "/orders": as_json([1])},
+        {
+            "/openapi.json": as_json(describe({"/orders": {"get": {}, "post": {"security": LOGIN}}})),
+            "/orders": as_json([1]),
+        },
+    ],
+    ids=["missing", "gone", "writes-removed", "writes-declare-a-login"],
+)
+async def test_api_that_has_gone_or_lost_its_open_writes_passes_unverified(routes: dict[str, Reply]) -> None:
+    findings, done, _ = await scan(
+        {"/": page("<title>Shop</title>"), **routes}, earlier="/orders", only=[CHECK]
+    )
+
+    assert (findings, done.coverage["checks"], done.coverage["verified"]) == ([], [CHECK], [])
+    assert not done.coverage.get("inconclusive")
+
+
+async def test_finding_stays_at_its_operation_and_an_error_is_no_data() -> None:
+    document = as_json(describe({"/carts": {"get": {}}, **ORDERS}))
+    routes = {"/openapi.json": document, "/carts": as_json([1]), "/orders": as_json([1])}
+
+    [earlier], _, _ = await scan(routes, earlier="/carts", only=[CHECK])
+    [new], _, _ = await scan(routes | {"/orders": as_json({"error": "No shop"})}, only=[CHECK])
+
+    assert [parse_url(each["url"]).path for each in (earlier, new)] == ["/carts", "/carts"]
+
+
+async def test_site_that_wants_a_login_for_every_path_is_not_searched() -> None:
+    _, _, requested = await scan({}, as_json({}, 401), only=[CHECK, "mcp-no-auth"])
+
+    assert not {"/openapi.json", "/mcp"}.intersection(requested)
 
 
 async def test_an_outage_is_no_fix() -> None:
@@ -372,6 +421,35 @@ def test_one_tool_that_may_write_is_enough() -> None:
     tools = [{"name": "list", "annotations": {"readOnlyHint": True}}, {"name": "refund"}]
 
     assert not mcp_tools.Listing([], {"result": {"tools": tools}}).is_read_only
+
+
+@pytest.mark.parametrize(
+    ("refusal", "after_get", "is_found"),
+    [
+        (as_json({"error": {"data": {"supported": ["2026-07-28"]}}}), Reply(status=405), True),
+        (as_json({"jsonrpc": "2.0", "error": {}}, 400), Reply(b"<pre>Cannot GET /mcp</pre>", 404), True),
+        (as_json({"error": "No"}, 400), Reply(status=405), False),
+    ],
+    ids=["names-its-version", "express", "other-protocol"],
+)
+async def test_mcp_server_without_a_handshake_is_asked_directly(
+    refusal: Reply, after_get: Reply, is_found: bool
+) -> None:
+    def respond(request: Request) -> Reply:
+        headers = {name.lower(): value for name, value in request.headers.items()}
+        if request.target != "/mcp":
+            return MISSING
+        if headers.get("mcp-method") == "tools/list":
+            return as_json({"id": 2, "result": {"tools": [{"name": "refund"}]}})
+        if headers.get("content-type") == "application/json":
+            return refusal
+        return Reply(after_get.body, after_get.status, {"Allow": "POST"})
+
+    async with serve_http(respond) as web:
+        target = {"host": web.host, "port": web.port, "tls": False}
+        records, _ = await run_job(webcheck.run_job, target, only=["mcp-no-auth"])
+
+    assert len(records) == is_found
 
 
 async def test_mcp_server_that_accepts_only_localhost_is_found() -> None:

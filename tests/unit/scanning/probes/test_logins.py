@@ -164,6 +164,45 @@ async def test_login_page_may_load_its_texts_but_no_records():
     assert (await find_open(files))[0] == ["/margins.json"]
 
 
+async def test_login_page_may_not_load_a_csv_file():
+    files = {"/": page(f'<title>Sign in</title>{PASSWORD}<script>fetch("/margins.csv")</script>')}
+    files["/margins.csv"] = Reply(b"tea,margin\nAssam,40\n", headers={"Content-Type": "text/csv"})
+
+    assert (await find_open(files))[0] == ["/margins.csv"]
+
+
+async def test_three_pages_of_a_section_are_listed_and_nothing_that_every_visitor_needs():
+    files = {f"/wiki/{name}.html": page(f"<title>{name}</title><p>Text</p>") for name in "abcd"}
+    files["/plan.html"] = page("<title>Plan</title><p>Text</p>")
+    files["/.well-known/security.txt"] = Reply(b"Contact: us", headers={"Content-Type": "text/plain"})
+    files["/logo.html"] = Reply(b"<svg/>", headers={"Content-Type": "image/svg+xml"})
+    files["/index.html"] = files["/"] = page(
+        "".join(f"<a href={path}>More</a>" for path in [*files, "/index.html"])
+    )
+
+    found, _ = await find_open(files, ["/"])
+
+    assert [path.split("/")[1] for path in found] == ["plan.html", "wiki", "wiki", "wiki"]
+
+
+async def test_earlier_page_that_now_gets_the_answer_for_any_path_has_gone():
+    found, done = await find_open(
+        {"/": SHOP["/products/"]},
+        missing=page("<p>Nothing here"),
+        known=[f"{LOGIN_CHECK} /plan.html"],
+        intent={},
+    )
+
+    assert (found, done.coverage["verified"], "inconclusive_checks" in done.coverage) == ([], [], False)
+
+
+@pytest.mark.parametrize(("front", "count", "verified"), [(SHOP["/grafana/"], 1, 0), (DENIED, 0, 1)])
+async def test_earlier_hint_is_judged_after_the_main_site_has_lost_its_login(front, count, verified):
+    records, done, _ = await run(webcheck, {"/": front}, known=[f"{BYPASS_CHECK} /"], only=[BYPASS_CHECK])
+
+    assert (len(records), len(done.coverage["verified"])) == (count, verified)
+
+
 @pytest.mark.parametrize("path", ["/asset-register/", "/auth/report"])
 async def test_page_is_no_login_for_a_part_of_its_path(path):
     files = {"/": page(f"<title>Shop</title><a href={path}>More</a>"), path: SHOP["/products/"]}

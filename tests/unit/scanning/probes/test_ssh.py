@@ -20,9 +20,14 @@ def packet(payload):
     return strings(b"\x04" + payload + bytes(4))
 
 
-def greeting(version=b"2.0", host_keys=b"rsa-sha2-512", ciphers=b"aes128-ctr"):
-    macs = b"hmac-sha2-256"
-    lists = strings(b"curve25519-sha256", host_keys, ciphers, ciphers, macs, macs, b"none", b"none", b"", b"")
+def greeting(
+    version=b"2.0",
+    host_keys=b"rsa-sha2-512",
+    ciphers=b"aes128-ctr",
+    macs=b"hmac-sha2-256",
+    exchanges=b"curve25519-sha256",
+):
+    lists = strings(exchanges, host_keys, ciphers, ciphers, macs, macs, b"none", b"none", b"", b"")
     return b"SSH-%s-Test\r\n" % version + packet(b"\x14" + bytes(16) + lists + bytes(5))
 
 
@@ -70,6 +75,30 @@ async def test_length_of_a_list_is_not_read_as_part_of_an_algorithm():
     results = await check(greeting(host_keys=b"ssh-ed25519", ciphers=ciphers))
 
     assert results == CLEAN | {"ssh-weak-algorithms": "Offered: aes128-cbc"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "check_id"),
+    [
+        ("exchanges", "diffie-hellman-group1-sha1", "ssh-weak-algorithms"),
+        ("exchanges", "diffie-hellman-group-exchange-sha1", "ssh-weak-algorithms"),
+        ("exchanges", "diffie-hellman-group14-sha1", "ssh-sha1"),
+        ("exchanges", "diffie-hellman-group14-sha256", None),
+        ("host_keys", "ssh-dss", "ssh-weak-algorithms"),
+        ("ciphers", "arcfour256", "ssh-weak-algorithms"),
+        ("macs", "hmac-md5", "ssh-weak-algorithms"),
+        ("macs", "hmac-sha1-96", "ssh-weak-algorithms"),
+        ("macs", "hmac-sha1", None),
+    ],
+)
+async def test_weak_algorithm_is_found_in_each_list(kind, name, check_id):
+    results = await check(greeting(**{"host_keys": b"ssh-ed25519", kind: name.encode()}))
+
+    assert results == CLEAN | ({check_id: f"Offered: {name}"} if check_id else {})
+
+
+async def test_rsa_key_is_not_requested_without_a_common_key_exchange():
+    assert "ssh-weak-host-key" not in await check(greeting(exchanges=b"ecdh-sha2-nistp256"), key_reply(1024))
 
 
 async def test_failed_key_exchange_leaves_only_the_host_key_undecided():
