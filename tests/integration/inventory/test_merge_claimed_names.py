@@ -31,3 +31,31 @@ async def test_name_from_either_of_two_scans_is_reported_as_claimed(
     assert types(merged) == ["vulnerability.claimed"]
     assert f"claimed {taken}," in str(merged.envelopes[0])
     assert (await site.row("SELECT status FROM vulnerabilities WHERE workspace_id = $1"))["status"] == "open"
+
+
+async def scan(site: MergeHarness, *records: object, **coverage: object) -> list[str]:
+    category, site.run_id = Category.VULNERABILITIES, await site.add_run()
+    job = site.job(category, *records, minute=site.number, coverage=COVERAGE | coverage)
+    return types(await site.merge(category, job))
+
+
+async def test_only_a_removed_reference_is_a_fix_and_each_claim_is_announced(
+    merge_harness: MergeHarness,
+) -> None:
+    site, (first, second) = merge_harness, NAMES
+    claimed = {CHECK: [first]}
+    await scan(site, FINDING | {"claimable": [first]})
+
+    assert [await scan(site) for _ in range(2)] == [[], []], "These scans do not tell what is referred to."
+    assert [await scan(site, references=claimed) for _ in range(2)] == [["vulnerability.claimed"], []]
+    await scan(site, FINDING | {"claimable": [first]})
+    assert await scan(site, references=claimed) == ["vulnerability.claimed"]
+
+    on_another_page = claimed | {f"{CHECK} {URL}": [f"not{first}"]}
+    assert [await scan(site, references=on_another_page) for _ in range(2)] == [
+        [],
+        ["vulnerability.resolved"],
+    ]
+
+    assert await scan(site, FINDING | {"claimable": [second]}) == ["vulnerability.reopened"]
+    assert await scan(site, references=claimed) == [], "The first name belongs to the finding's past."

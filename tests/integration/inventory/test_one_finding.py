@@ -141,6 +141,29 @@ async def test_listed_tree_is_one_finding_at_its_top(merge_harness: MergeHarness
     assert (still_open["app/"]["matched_at"], still_open["app/"]["missed"]) == (f"{ORIGIN}app/a/b/", 0)
 
 
+async def test_listed_tree_is_not_fixed_while_one_of_its_folders_gives_no_answer(
+    merge_harness: MergeHarness,
+) -> None:
+    site, check = merge_harness, "directory-listing"
+
+    async def list_folders(*paths: str, unanswered: str = "") -> list[str]:
+        coverage = {
+            "url": ORIGIN,
+            "checks": [check],
+            "inconclusive": [ORIGIN + unanswered] * bool(unanswered),
+        }
+        site.run_id, records = await site.add_run(), (finding(check, ORIGIN + path) for path in paths)
+        job = site.job(Category.VULNERABILITIES, *records, minute=site.number, coverage=coverage)
+        return types(await site.merge(Category.VULNERABILITIES, job))
+
+    await list_folders("app/", "app/a/", "app/b/")
+    await list_folders("app/", unanswered="app/a/")
+
+    assert [await list_folders(unanswered="app/a/") for _ in range(2)] == [[], []]
+    assert [await list_folders(unanswered="app/b/") for _ in range(2)] == [[], ["vulnerability.resolved"]]
+    assert await list_folders("app/a/") == ["vulnerability.detected"]
+
+
 async def test_check_id_in_any_case_is_one_finding_that_its_fix_resolves(merge_harness: MergeHarness) -> None:
     assert await scan(merge_harness, "CVE-2021-41773 a", severity="CRITICAL") == ["vulnerability.detected"]
     row = await merge_harness.row(UNENDED)

@@ -435,6 +435,7 @@ async def test_invalid_request_names_a_remedy(team: Team) -> None:
     assert_problem(await http.post(path, json={"integration": "github"}), 409, "ticket.not_needed")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("reason", ["not_planned", "duplicate", "inactive"])
 @pytest.mark.parametrize("team", KINDS, indirect=True)
 async def test_closure_that_is_no_fix_keeps_the_finding_open_and_tells_its_assignee_once(
@@ -472,6 +473,7 @@ async def use_gateway(team):
 
 
 @pytest.mark.parametrize("team", [IntegrationKind.JIRA], indirect=True)
+@pytest.mark.ci
 async def test_token_that_may_not_read_the_sites_address_still_creates_tickets(team):
     await use_gateway(team)
     team.tracker.hides_server_info = True
@@ -483,6 +485,7 @@ async def test_token_that_may_not_read_the_sites_address_still_creates_tickets(t
 
 
 @pytest.mark.parametrize("team", [IntegrationKind.JIRA, IntegrationKind.LINEAR], indirect=True)
+@pytest.mark.ci
 async def test_ticket_is_followed_to_its_new_url(team):
     await team.request()
     if team.tracker.issues[0].labels == ["ENG-1"]:
@@ -499,6 +502,7 @@ async def test_ticket_is_followed_to_its_new_url(team):
     assert (await team.retests(), ticket["state"], ticket["url"][-6:]) == (1, "closed", "/SEC-1")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_own", [True, False])
 @pytest.mark.parametrize(
     ("team", "link"),

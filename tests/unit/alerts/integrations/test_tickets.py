@@ -12,7 +12,15 @@ import orjson
 import pytest
 from httpx2 import AsyncClient
 
-from runlane.alerts.integrations.model import TEST_EVENT, TRIAGED, IntegrationKind, KnownTicket, UnfixedReason
+from runlane.alerts.integrations.model import (
+    CLAIMED,
+    TEST_EVENT,
+    TRIAGED,
+    IntegrationKind,
+    KnownTicket,
+    Ticket,
+    UnfixedReason,
+)
 from runlane.alerts.integrations.transports import jira, linear
 from runlane.alerts.integrations.transports.formatting import format_literal
 from runlane.alerts.integrations.transports.registry import build_transports
@@ -257,6 +265,9 @@ async def test_late_event_does_not_overrule_the_findings_status(kind: Integratio
             86_400.0,
         ),
         (IntegrationKind.GITHUB, reply({}, 403), 403, None),
+        (IntegrationKind.GITHUB, reply({}, 403, X_RateLimit_Remaining="0"), 429, None),
+        (IntegrationKind.GITHUB, reply({"message": "A secondary rate limit."}, 429), 429, 60.0),
+        (IntegrationKind.JIRA, reply({}, 403, X_Seraph_LoginReason="AUTHENTICATION_DENIED"), 401, None),
         (
             IntegrationKind.GITHUB,
             reply({"message": "You have exceeded a secondary rate limit."}, 403),
@@ -374,6 +385,29 @@ async def test_empty_project_passes_the_test_and_a_hidden_one_does_not(kind: Int
             assert (await harness.send(TEST_EVENT)).status == 404
 
 
+@pytest.mark.parametrize("kind", KINDS)
+async def test_claimed_name_is_one_comment_on_an_existing_ticket(kind: IntegrationKind) -> None:
+    async with open_tracker(kind) as harness:
+        for event_type in (DETECTED, CLAIMED, CLAIMED):
+            await harness.send(event_type)
+
+    assert harness.tracker.changes == ["create", "comment"]
+
+
+@pytest.mark.parametrize(
+    ("key", "url", "link", "is_same"),
+    [
+        ("SEC-1", "gateway", None, True),
+        ("SEC-1", "site", None, True),
+        ("SEC-1", "new gateway", "site", True),
+        ("SEC-1", "new gateway", "other site", False),
+        (str(FINDING), "renamed", None, True),
+    ],
+)
+def test_ticket_is_recognized_by_its_url_its_link_or_a_unique_key(key, url, link, is_same):
+    assert KnownTicket(key, "gateway", "site").is_same(Ticket(key, url, AT, None, link=link)) is is_same
+
+
 async def test_jira_behind_the_gateway_links_to_its_site_and_keeps_the_stored_url() -> None:
     async with open_tracker(IntegrationKind.JIRA) as harness:
         harness.url += JIRA_GATEWAY
@@ -427,6 +461,10 @@ def test_linear_issue_is_inactive_only_until_a_person_completes_it(completed_on,
         ("Works as Designed", False),
         ("Duplikat", False),
         ("Patched", True),
+        ("Stale", False),
+        ("timed_out", False),
+        ("Done: Declined", False),
+        ("Done/Invalid", False),
         ("Not Reproducible", False),
         ("Can’t Reproduce", False),
         ("False-Positive", False),
