@@ -60,6 +60,15 @@ async def test_silent_host_is_named_until_it_reports_or_is_forgotten(
     assert (await run_check(settings, "hosts")).level is CheckLevel.OK
 
 
+async def test_process_is_not_replaced_by_another_role_another_host_or_an_older_twin(pool: Pool) -> None:
+    twin = (uuid4(), *WORKER[1:])
+    await run_for(pool, 2, API, WORKER, twin)
+
+    newcomers = (uuid4(), "worker-7", "core"), (uuid4(), "worker-8", "queue")
+
+    assert await run_for(pool, 4, API, twin, *newcomers) == ["worker-7"]
+
+
 async def test_restart_on_the_same_host_and_an_outage_of_the_database_lose_no_host(pool: Pool) -> None:
     await run_for(pool, 5, API, WORKER)
     assert await run_for(pool, 5, API, (uuid4(), "worker-7", "queue")) == []

@@ -21,6 +21,7 @@ from tests.support.api_harness import assert_problem
 from tests.support.api_resources import operations
 from tests.support.cli import run_cli
 from tests.support.console.client import anonymous, create_link
+from tests.support.health import run_check
 from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness, item
 
@@ -118,6 +119,9 @@ async def test_loss_counts_as_a_restore_from_a_minute(
     assert await check(pool, [places[index]]) == is_restore
     assert await has_lost_commits(settings) != is_restore
     assert not await check(pool, places[:2])
+    assert ("access is held" in (await run_check(settings, "work queue")).detail) == is_restore
+    await pool.execute("UPDATE database_progress SET lost_commits_at = lost_commits_at - interval '1 hour'")
+    assert not await has_lost_commits(settings)
 
 
 async def test_running_process_is_a_mark_itself(pool, workspace_id):

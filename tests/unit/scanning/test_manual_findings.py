@@ -260,3 +260,58 @@ def test_what_is_left_out_is_named(content, warning):
 
     assert [warning in each for each in file.warnings] == [True]
     assert not any(each.observed_at for each in file.entries)
+
+
+@pytest.mark.parametrize(
+    ("columns", "cells", "is_imported"),
+    [
+        ("Active", "No", False),
+        ("Active", "1", True),
+        ("Duplicate", "yes", False),
+        ("IsMitigated", "TRUE", False),
+        ("IsMitigated", "0", True),
+        ("Status", "Verified", True),
+        ("Verdict", "Confirmed", False),
+        ("Verdict", "likely", False),
+        ("Verdict,Product", "possible,nginx", False),
+        ("Verdict", "possible", True),
+        ("Product", "nginx", True),
+        ("CWE", "0", True),
+    ],
+)
+def test_only_an_open_finding_that_is_no_exposure_is_imported(columns, cells, is_imported):
+    file = read_scan_file(f"{HEADER},{columns}\nA,low,a.test,{cells}".encode())
+
+    assert (len(file.entries), len(file.rejected)) == (is_imported, not is_imported)
+    assert (file.unreadable, list(file.warnings)) == (0, [])
+
+
+@pytest.mark.parametrize(
+    ("cells", "port", "protocol"),
+    [
+        ("a.test,53/UDP,", 53, "udp"),
+        ("a.test,53,UDP", 53, "udp"),
+        ("a.test,443.0,", 443, "tcp"),
+        ("a.test,65535 / tcp,", 65_535, "tcp"),
+        ("a.test,65536,", None, None),
+        ("a.test,0,tcp", None, None),
+        ("a.test:22,53/udp,", 22, "tcp"),
+    ],
+)
+def test_port_and_protocol_in_their_own_columns(cells, port, protocol):
+    [finding] = read(f"{HEADER},Port,Protocol\nA,low,{cells}".encode())
+
+    assert (finding.port, finding.protocol) == (port, protocol)
+
+
+def test_other_names_of_severities_and_the_range_of_scores():
+    rows = ["A,None,a.test,0", "B,Informational,a.test,-1", "C,Moderate,a.test,10.1", "NA,Critical,a.test,10"]
+
+    findings = read("\n".join([f"{HEADER},CVSS score", *rows]).encode())
+
+    assert [(each.severity, each.cvss_score) for each in findings] == [
+        ("info", 0),
+        ("info", None),
+        ("medium", None),
+        ("critical", 10),
+    ]

@@ -71,6 +71,10 @@ FITTING: list[tuple[object, Any, Any]] = [
     ("1.5", Decimal, Annotated[Decimal, Field(gt=1)]),
     (1, float, float | None),
     (1, Any, int),
+    (None, Literal[None, "a"], int | None),
+    (True, Literal[True, "a"], bool),
+    ("a", Literal[1, "a"], str),
+    ("0.3", Decimal, Annotated[Decimal, Field(multiple_of=Decimal("0.1"))]),
     (1, int, Any),
     ({"amount": 1}, Refund, Refund | Payout),
     ({"amount": 1}, Charge | Refund, Refund),
@@ -110,6 +114,10 @@ MISFITS: list[tuple[object, Any, Any, str]] = [
     ("b", Size, StrEnum("Size", "a c"), "it"),
     (None, int | None, int, "it"),
     (0, int, Positive, "it"),
+    (3, int, Annotated[int, Field(multiple_of=2)], "it"),
+    ([1], tuple[int], list[int], "it"),
+    ({"a": 1}, dict[str, int], dict[str, str], "it[]"),
+    ({"a": 0}, model(a=(int, 0)), model(b=(bool, False)), "it.a"),
     ("abc", str, Annotated[str, Field(max_length=2)], "it"),
     ("abc", str, Annotated[str, Field(pattern="^x")], "it"),
     ("b", Literal["a", "b"], Literal["a", "c"], "it"),
@@ -172,6 +180,28 @@ def test_new_member_of_a_union_does_not_take_over_a_stored_value(value: object, 
         read(value, old, new)
 
 
+@pytest.mark.parametrize(
+    ("annotation", "bound", "inside", "outside"),
+    [
+        (int, Field(ge=2), 2, 1),
+        (int, Field(le=2), 2, 3),
+        (int, Field(lt=2), 1, 2),
+        (str, Field(min_length=2), "ab", "a"),
+        (str, Field(max_length=2), "ab", "abc"),
+        (list[int], Field(min_length=1), [1], []),
+        (list[int], Field(max_length=1), [1], [1, 2]),
+        (dict[str, int], Field(min_length=1), {"a": 1}, {}),
+        (dict[str, int], Field(max_length=1), {"a": 1}, {"a": 1, "b": 2}),
+    ],
+)
+def test_new_bound_holds_back_only_what_is_beyond_it(
+    annotation: Any, bound: Any, inside: object, outside: object
+) -> None:
+    assert read(inside, annotation, Annotated[annotation, bound]) == inside
+    with pytest.raises(Misfit, match="no longer allowed"):
+        read(outside, annotation, Annotated[annotation, bound])
+
+
 def test_recursive_union_is_compared_to_its_end() -> None:
     assert covers(declare(chain(label=(str, ""))), declare(chain()))
     assert not covers(declare(chain(label=str)), declare(chain()))
@@ -187,6 +217,22 @@ def test_only_a_default_or_an_ignored_field_is_dropped() -> None:
 
 def test_field_that_was_left_out_keeps_its_old_default() -> None:
     assert read({}, model(a=(int, 1)), model(a=(int, 2), b=(int, 0))) == {"a": 1}
+
+
+@pytest.mark.parametrize(
+    ("origin", "before", "value", "expected"),
+    [
+        (list, (), [{}], [{"a": 1}]),
+        (tuple, (int,), [0, {}], [0, {"a": 1}]),
+        (dict, (str,), {"k": {}}, {"k": {"a": 1}}),
+    ],
+)
+def test_changed_default_is_noticed_in_any_container(
+    origin: type, before: tuple[type, ...], value: object, expected: object
+) -> None:
+    old, new = (model(items=GenericAlias(origin, (*before, model(title="In", a=(int, n))))) for n in (1, 2))
+
+    assert read({"items": value}, old, new) == {"items": expected}
 
 
 def test_reader_records_the_defaults_that_it_adds() -> None:
@@ -205,6 +251,12 @@ def test_reader_records_the_defaults_that_it_adds() -> None:
         (Literal["a"], Literal["a", "b"]),
         (Literal["a"], str),
         (list[int], list[int | None]),
+        (tuple[str, int], tuple[str, int | None]),
+        (dict[str, int], dict[str, int | None]),
+        (Annotated[int, Field(le=1)], Annotated[int, Field(le=2)]),
+        (model(a=int, b=int), model("ignore", a=int)),
+        (model(a=int, b=int), model("allow", a=int)),
+        (model(a=int), model("allow", a=int)),
         (model(a=int), model(a=int, b=(int, 0))),
         (tree(), tree(n=(int, 0))),
     ],
@@ -252,3 +304,22 @@ def test_changed_type_holds_back_only_the_calls_from_before_the_change() -> None
         run(enqueue(1, amount=5), new, old)
     assert run(enqueue(2, amount=5), new, old) == {"amount": 5}
     assert run(enqueue(2, amount=5), old, new) == {"amount": 5}
+
+
+def test_earlier_version_with_kwargs_gets_a_new_argument() -> None:
+    earlier, later = version(1, extra="allow", to=str), version(2, to=str, copies=(int, 1))
+    call = enqueue(2, to="ada", copies=2)
+
+    assert call.read(later, earlier) == call.payload
+
+
+def test_call_of_an_unknown_version_loses_only_the_defaults_that_its_function_lacks() -> None:
+    call = enqueue(1, "to", "copies", to="ada", copies=1, note="hi")
+
+    assert run(call, version(1, to=str)) == {"to": "ada", "note": "hi"}
+
+
+def test_call_was_made_for_the_latest_existing_version_that_accepts_it() -> None:
+    versions = [version(day, amount=each) for day, each in enumerate((int, float, str, Decimal))]
+
+    assert enqueue(2, amount=5).find_writer(versions[3], versions[::-1]) is versions[1]

@@ -294,3 +294,23 @@ def test_vulners_gives_one_possible_finding_for_each_cve() -> None:
     assert (finding["cve"], finding["verdict"]) == (["CVE-2099-1"], "possible")
     assert finding["references"] == ["https://vulners.com/kit/KIT:CVE-2099-1/"]
     assert "EDB-ID:7" in str(finding["evidence"])
+
+
+@pytest.mark.parametrize(
+    ("location", "template_type", "ip", "is_open"),
+    [
+        *(("a.test:8443", each, "192.0.2.7", True) for each in ("http", "network", "ssl", "tcp")),
+        ("a.test:53", "dns", "192.0.2.7", False),
+        ("a.test", "tcp", "192.0.2.7", False),
+        ("a.test:8443", "http", "a.test", False),
+        ("192.0.2.7:8443", "http", "192.0.2.7", False),
+    ],
+)
+def test_nuclei_findings_of_a_name_show_its_open_port_once(location, template_type, ip, is_open):
+    result = nuclei_result(location, type=template_type, ip=ip)
+
+    entries = read_scan_file(json_lines(result, result | {"template-id": "other"})).entries
+
+    ports = [each.record for each in entries if each.category is Category.PORTS_SCANNER]
+    assert ports == [{"port": 8443, "protocol": "tcp", "address": ip}] * is_open
+    assert len(entries) == 2 + is_open

@@ -39,6 +39,13 @@ def test_other_ways_of_saving_give_the_same_targets(text: str) -> None:
     [
         ("127.31.0.15, 127.31.0.16", {"127.31.0.15": set(), "127.31.0.16": set()}),
         ("a.test\nb.test,host", {"a.test": set(), "b.test": {"host"}}),
+        ("127.31.0.15, 127.31.1.0/30", {"127.31.0.15": set(), "127.31.1.0/30": set()}),
+        ("# Ours,host\na.test,prod", {"a.test": {"prod"}}),
+        ("#,Host\n1,a.test\n# Later,b.test", {"a.test": set()}),
+        ("host,owner\na.test,ana", {"a.test": set()}),
+        ("target,owner,site\na.test,ana,eu", {"a.test": set()}),
+        ("domain,ip,labels\na.test,127.31.0.15,eu\n,127.31.0.16", {"a.test": {"eu"}, "127.31.0.16": set()}),
+        ("a.test,eu\nA.test,prod", {"a.test": {"eu", "prod"}}),
         ("value,tags\na.test,team.web", {"a.test": {"team.web"}}),
     ],
 )
@@ -50,6 +57,8 @@ def test_tags_are_told_from_targets_and_headings(text: str, expected: dict[str, 
     ("text", "problem"),
     [
         ("a.test, b.test", "'b.test' may be a target or a tag"),
+        ("a.test,prod,eu", "The line has 3 columns"),
+        ("127.31.0.15,127.31.0.16 prod", "'127.31.0.16' may be a target or a tag"),
         ("a.test,prod\nvalue,tags\nb.test,prod", "above the header"),
         ("host,tags,Host\na.test,prod,b.test", "Two columns are named 'host'"),
     ],
