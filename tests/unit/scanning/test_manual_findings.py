@@ -142,6 +142,9 @@ def test_other_ways_of_saving_give_the_same_findings(text: str) -> None:
         ("Saturday, March 14, 2026", "Mar 2nd, 2026"),
         ("2026-03-14 00:00:00 UTC", "2026-03-02T01:00:00+01:00"),
         ("46095", "46083"),
+        ("46095,0", "46083.0"),
+        ("14.03.2026 00:00 GMT", "02.03.2026 01:00 +01:00"),
+        ("Sat 14 Mar 2026 0:00:00", "2 Mar 2026, 12:00:00 AM"),
     ],
 )
 def test_spellings_of_dates(first: str, second: str) -> None:
@@ -162,6 +165,15 @@ def test_date_that_no_row_decides_needs_its_order(other: str) -> None:
         datetime(2026, 3, 2, tzinfo=UTC),
         datetime(2026, 2, 3, tzinfo=UTC),
     ]
+
+
+def test_dates_that_need_no_order_and_a_given_order_that_overrules_the_dots() -> None:
+    content = with_dates("03/03/2026", "02.03.2026")
+
+    def list_days(order: DateOrder | None) -> list[str]:
+        return [f"{each.observed_at:%d %b}" for each in read_scan_file(content, None, order).entries]
+
+    assert (list_days(None), list_days(DateOrder.MONTH_FIRST)) == (["03 Mar", "02 Mar"], ["03 Mar", "03 Feb"])
 
 
 def test_rows_that_contradict_each_other_decide_no_date() -> None:
@@ -250,6 +262,8 @@ def test_row_gives_a_finding_for_each_of_its_locations(cell, hosts):
         (f"{HEADER},CVE\nA,low,a.test,CVE-2021-44228 CVE-21-1", "The CVE 'CVE-21-1' is invalid"),
         (f"{HEADER},CWE\nA,low,a.test,XSS", "The CWE 'XSS' is invalid"),
         (f"{HEADER},Tags\nA,low,a.test,{' '.join(map(str, range(51)))}", "can have 50 tags"),
+        (f"{HEADER},Date\nA,low,a.test,26-03-14", "Use YYYY-MM-DD"),
+        (f"{HEADER},Date\nA,low,a.test,1970-01-01", "Use YYYY-MM-DD"),
         (f"{HEADER},Date\nA,low,a.test,2962-03-01", "It lies in the future"),
         ('<nmaprun><host timedout="true"/></nmaprun>', "nmap gave up on a host"),
         ('<nmaprun><runstats><finished exit="error" errormsg="No route"/></runstats></nmaprun>', "No route"),

@@ -16,7 +16,7 @@ from runlane.scanning.probes.page_redirects import find_page_redirect
 from runlane.scanning.probes.web import WebClient
 from runlane.scanning.tools.urls import parse_url
 from tests.support.ports import free_port
-from tests.support.scanner.probe_servers import page, run_job, serve_dns, serve_http
+from tests.support.scanner.probe_servers import Reply, page, run_job, serve_dns, serve_http
 from tests.support.scanner.reproduction import find_unproven
 from tests.support.servers.daemons import run_nsd
 from tests.support.servers.nginx import Nginx, run_nginx, write_files
@@ -182,11 +182,12 @@ SITES = {  # The configuration, and the findings above low
 REASONS = dict.fromkeys(("denied-site", "forwarded-site"), "blocked") | {"catch-all": "catch_all"}
 REASONS |= dict.fromkeys(("cors-script", "next", "next-slash", "next-ok", "robots"), "withheld")
 SCRIPT_HOSTS = {
-    "cdn.lapsed.example": ["claimable-script"],
-    "alias.vendor.example": ["claimable-script"],
+    "cdn.lapsed.example": ["lapsed.example"],
+    "alias.vendor.example": ["alias.vendor.example"],
     "cdn.vendor.example": [],
     "gone.vendor.example": [],
 }
+"""By the host of a script, the names through which anyone could take it over."""
 
 
 @dataclass(frozen=True)
@@ -270,10 +271,46 @@ async def test_script_is_reported_only_if_its_host_can_be_registered(proxy: Prox
     with run_nsd(tmp_path, ("127.0.5.2", free_port("127.0.5.2")), zones) as resolver:
         for host, expected in SCRIPT_HOSTS.items():
             options = {"only": ["claimable-script"], "resolver": resolver}
-            found, done = await run_job(webcheck.run_job, proxy.target(host), **options)
+            target = proxy.target(host)
+            found, done = await run_job(webcheck.run_job, target, **options)
 
-            assert ([each["check"] for each in found], done.reason) == (expected, None)
+            assert [(each["check"], each["claimable"]) for each in found] == [
+                ("claimable-script", [name]) for name in expected
+            ]
+            assert done.reason is None
             assert not await find_unproven(found)
+
+            target["known_findings"] = [f"claimable-script {target['url']}"]
+            _, again = await run_job(webcheck.run_job, target, **options)
+            assert again.coverage["references"] == {"claimable-script": [] if expected else [host]}
+
+
+async def test_unclaimed_bucket_names_its_provider_for_as_long_as_the_route_leads_there(
+    tmp_path: Path,
+) -> None:
+    missing = Reply(b"<Error><Code>NoSuchBucket</Code></Error>", 404, {"X-Amz-Cf-Id": "1"})
+    claimed, own = Reply(b"<p>Hello", 200, missing.headers), page("<p>Hello")
+    zones = {
+        "corp.test": "www CNAME edge\nedge CNAME shop.store.test.\ndirect A 127.0.0.1",
+        "store.test": "shop CNAME front\nfront A 127.0.0.1",
+    }
+    provider = ["shop.store.test", "front.store.test", "127.0.0.1"]
+    reply = missing
+
+    with run_nsd(tmp_path, ("127.0.5.2", free_port("127.0.5.2")), zones) as resolver:
+        async with serve_http(lambda _: reply) as server:
+
+            async def scan(label: str, *known: str) -> tuple[list[Any], Any]:
+                target = {"host": f"{label}.corp.test", "address": server.host, "port": server.port}
+                target |= {"tls": False, "known_findings": list(known)}
+                return await run_job(webcheck.run_job, target, only=["unclaimed-bucket"], resolver=resolver)
+
+            [direct], [aliased] = [(await scan(label))[0] for label in ("direct", "www")]
+            assert (direct["claimable"], aliased["claimable"]) == (provider[2:], provider[:1])
+
+            known = f"unclaimed-bucket {aliased['url']}"
+            for reply, references in ((claimed, provider), (own, [])):  # noqa: B007  # The server reads it.
+                assert (await scan("www", known))[1].coverage["references"] == {known: references}
 
 
 @pytest.mark.parametrize(
@@ -405,7 +442,10 @@ async def test_probe_and_crawler_complete_a_handshake(proxy: Proxy, site: str) -
 async def test_address_is_not_an_unclaimed_name(host: str) -> None:
     async with serve_http(lambda _: page("There isn't a GitHub Pages site here.", status=404)) as server:
         target = {"host": host, "address": server.host, "port": server.port, "tls": False}
-        records, done = await run_job(webcheck.run_job, target, only=["unclaimed-site"])
+        async with serve_dns({}) as names:
+            records, done = await run_job(
+                webcheck.run_job, target, only=["unclaimed-site"], resolver=names.address
+            )
 
     assert (bool(records), done.coverage["checks"]) == (host == "pages.test", ["unclaimed-site"])
 

@@ -9,6 +9,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicNumbers
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from runlane.core.hosts import is_under
 from runlane.scanning.probes import dns_targets, dnscheck, dnsprobe, mail_policies
 from tests.support.ports import free_port
 from tests.support.scanner.probe_servers import run_job
@@ -109,6 +110,9 @@ RECORDS = f"""
     s1._domainkey.retired CNAME gone.bare.test.
     _dmarc.retired TXT "v=DMARC1; p=reject; rua=mailto:a@in.bare.test"
     cancelled NS ns1.digitalocean.com.
+    pair MX 10 mx.lapsed.test.
+    pair MX 20 mx.expired.test.
+    pair TXT "v=spf1 include:spf.other.test -all"
 """
 
 
@@ -292,3 +296,36 @@ async def test_zone_without_servers_is_discovered_and_reported(
         "NS": ["ns.lapsed.test."]
     }
     assert (await check(address, "lapsed", "dangling-ns"))[0] == "dangling-ns"
+
+
+@pytest.mark.parametrize(
+    ("label", "names"),
+    [
+        ("gone-alias", {"dangling-cname": ["lapsed.test"]}),
+        ("aliased", {"dangling-mx": ["lapsed.test"]}),
+        ("half", {"dangling-ns": ["lapsed.test"]}),
+        ("cancelled", {"dangling-ns": ["ns1.digitalocean.com"]}),
+        ("signer", {"dkim-claimable-key": ["lapsed.test"], "dmarc-claimable-reports": ["lapsed.test"]}),
+        ("pair", {"dangling-mx": ["expired.test", "lapsed.test"], "spf-allows-anyone": ["other.test"]}),
+    ],
+)
+async def test_finding_names_what_could_be_claimed_and_a_later_scan_still_sees_the_reference(
+    resolver: str, label: str, names: dict[str, list[str]]
+) -> None:
+    target = {"host": f"{label}.corp.test", "known_findings": list(names)}
+
+    records, done = await run_job(dnscheck.run_job, target, resolver=resolver, only=list(names))
+
+    assert {each["check"]: each["claimable"] for each in records} == names
+    coverage: Any = done.coverage
+    for check_id, claimable in names.items():
+        references = coverage["references"][check_id]
+        assert [name for name in claimable if any(is_under(each, name) for each in references)] == claimable
+
+
+async def test_repaired_record_shows_what_it_refers_to_now(resolver: str) -> None:
+    _, done = await check(resolver, "good", "dangling-mx dkim-claimable-key", known_findings=["dangling-mx"])
+
+    assert done.coverage["references"].keys() == {"dangling-mx"}
+    assert "mx.corp.test" in done.coverage["references"]["dangling-mx"]
+    assert "good.corp.test" not in done.coverage["references"]["dangling-mx"]
