@@ -258,7 +258,12 @@ async def test_queue_that_no_worker_serves_is_named(queue: QueueHarness, setting
 
     await queue.pool.execute(ADD_WORKER, "mail", "w1")
     await queue.pool.execute("UPDATE work_kinds SET lanes = '{general}'")
-    assert "serves the queue emails" in (await run_check(settings, "work queue")).detail
+    detail = (await run_check(settings, "work queue")).detail
+    assert ("serves the queue emails" in detail, "without --app" in detail) == (True, False)
+
+    await queue.add(item(kind="sync_tickets"))
+    await queue.pool.execute(AGE_ITEMS)
+    assert "without --app" in (await run_check(settings, "work queue")).detail
 
 
 async def test_worker_that_can_no_longer_import_its_tasks_is_named(

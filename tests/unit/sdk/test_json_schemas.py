@@ -71,3 +71,42 @@ def test_names_are_matched_without_backtracking(extra: object) -> None:
 
     assert list_schema_errors(schema, {"a-b": 1}, "it") == {}
     assert list(list_schema_errors(schema, {"a-b": 1, other: 1}, "it")) == [f"it.{other}"]
+
+
+@pytest.mark.parametrize(
+    ("schema", "valid", "invalid"),
+    [
+        ({"format": "date"}, "2030-02-28", "2030-02-30"),
+        ({"format": "date-time"}, "2030-02-28T10:00:00Z", "2030-02-28T25:00:00Z"),
+        ({"format": "duration"}, "P1DT2H", "soon"),
+        ({"format": "time"}, "10:00:00", "25:00:00"),
+        ({"format": "uri"}, "ftp://a.test/", "a.test"),
+        ({"format": "uuid"}, "00000000-0000-7000-8000-000000000000", "7"),
+        ({"format": "uuid"}, None, ""),
+        ({"x-schemes": ["http", "https"]}, " HTTPS://a.test/", "ftp://a.test/"),
+        ({"x-schemes": ["https"]}, None, ""),
+        ({"properties": {"a": {}}, "unevaluatedProperties": False}, {"a": 1}, {"b": 1}),
+    ],
+)
+def test_rule_refuses_only_what_breaks_it(schema: dict[str, object], valid: object, invalid: object) -> None:
+    assert [len(list_schema_errors(schema, each, "it")) for each in (valid, invalid)] == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("schema", "value"),
+    [
+        ({"multipleOf": 0.1}, 0.3),
+        ({"pattern": "^(?!x)"}, "a"),
+        ({"patternProperties": {"^(?!x)": {}}, "additionalProperties": False}, {"a": 1}),
+        ({"format": "shoe-size"}, "a"),
+    ],
+)
+def test_valid_value_passes_a_rule_that_is_left_to_the_handler(
+    schema: dict[str, object], value: object
+) -> None:
+    assert list_schema_errors(schema, value, "it") == {}
+
+
+@pytest.mark.parametrize("reference", ["#/$defs/missing", "#"])
+def test_reference_that_leads_nowhere_is_an_error_of_the_definition(reference: str) -> None:
+    assert "leads nowhere" in list_schema_errors({"$ref": reference}, 1, "it")["it"]

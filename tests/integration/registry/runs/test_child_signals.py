@@ -116,6 +116,22 @@ async def test_parent_refuses_what_its_child_would(shop):
     assert await shop.read_statuses(parent) == ["completed"]
 
 
+async def test_kept_value_may_be_repeated_without_a_key_unless_the_child_is_a_loop(shop):
+    await shop.save("cart", SINGLE)
+    parent = await begin(shop)
+
+    async def send_without_key(run_id):
+        return await shop.post(run_id, "steps/click/send", value="a", child="paid")
+
+    assert [(await send_without_key(parent))["changed"] for _ in range(2)] == [True, False]
+    await shop.do("open")
+    details = await shop.get(parent)
+    assert (details["status"], bool(details["unread_values"])) == ("completed", False)
+
+    await shop.save("cart", CART)
+    assert "key" in (await send_without_key(await begin(shop)))["detail"]
+
+
 async def test_sender_of_a_kept_signal_cannot_approve_the_parent(server):
     gate = {"run": "approval", "config": {"prevent_self_approval": True}}
     parent = await begin(server, jobs={"open": gate, "paid": call("cart", "open")})

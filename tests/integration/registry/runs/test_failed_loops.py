@@ -98,6 +98,21 @@ async def test_waiting_start_gives_up_the_loop_of_its_own_workspace_with_what_an
         assert (await server.get(theirs))["holds_key"]
 
 
+async def test_signal_for_another_workflow_with_the_same_key_does_not_wait_behind_the_loop(shop):
+    failed = await fail_on_twenty(shop)
+    key = (await shop.get(failed))["key"]
+    await shop.save("basket", {name: each for name, each in ACCOUNT.items() if name != "key"})
+    start = {"definition": "basket", "input": ADA, "key": key}
+
+    answer = await shop.request(
+        "runs/signal-with-start", start=start, signal={"step_id": "click", "value": "3", "key": "3"}
+    )
+
+    assert answer["is_started"]
+    assert not (await shop.get(failed))["holds_key"]
+    assert await read_all(shop) == [(0, "3")]
+
+
 async def test_signal_to_the_run_itself_is_still_refused(shop):
     failed = await fail_on_twenty(shop)
 

@@ -6,16 +6,23 @@ import shutil
 import sys
 import time
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from runlane.local.doctor.host import check_toolsets
+from runlane.scanning.tools.adapters.options import ToolOptions
 from runlane.scanning.worker import tool_detection
 from runlane.scanning.worker.children import Launcher
+from runlane.scanning.worker.programs import ProgramHost
 from runlane.scanning.worker.tool_detection import DetectedTools, detect_tools, keep_templates_current
 from runlane.settings import Settings
 from tests.support.scanner.fake_projectdiscovery import install
+from tests.support.scanner.program_batches import make_batch, run, shared_adapter
+from tests.support.scanner.program_jobs import ADAPTERS, APP_JOB, TOOL_CONTEXT
+from tests.support.waiting import until
 
 VERSION = '[ "$1" = --version ] && echo Chromium 1.2.3 && exit 0\n'
 NO_SANDBOX = VERSION + "printf '[FATAL:zygote] No usable sandbox!\\n%2000s' trace >&2; kill -TRAP $$"
@@ -133,3 +140,35 @@ async def test_templates_are_updated_and_show_their_age(
         updates.cancel()
 
     assert tools.versions["nuclei-templates"] == f"v10.0.0, {age} old"
+
+
+async def test_templates_that_write_are_left_out_of_default_scans_also_after_an_update(
+    launcher: Launcher, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tool_detection, "FIRST_UPDATE_S", 0)
+    install(tmp_path)
+    first, second = (tmp_path / f"templates/http/exposures/{name}.yaml" for name in "ab")
+    first.write_text("http: [{raw: [POST / HTTP/1.1]}]")
+    tools = await detect_tools({"nuclei": 1}, launcher, tmp_path / "work")
+    assert tools.intrusive_templates == {"nuclei": [str(first)]}
+    paths = {"tool": sys.executable}
+    host = ProgramHost(launcher, tmp_path / "work", paths, intrusive_templates=tools.intrusive_templates)
+
+    shutil.copy(first, second)
+    updates = asyncio.create_task(keep_templates_current(tools, launcher, 0))
+    await until(lambda: tools.intrusive_templates["nuclei"][1:])
+    updates.cancel()
+
+    nuclei, stand_in = ADAPTERS["nuclei"], shared_adapter("pass")
+    command = Mock(wraps=stand_in.execution.command)
+    adapter = replace(
+        stand_in, programs=nuclei.programs, execution=replace(stand_in.execution, command=command)
+    )
+    await run(make_batch(host, adapter, "a"))
+    context = replace(TOOL_CONTEXT, intrusive_templates=command.call_args.args[2].intrusive_templates)
+    default, intrusive = (
+        " ".join(nuclei.execution.command([APP_JOB], ToolOptions(values={"intrusive": each}), context).argv)
+        for each in (False, True)
+    )
+    assert f"-exclude-templates {first},{second} " in default
+    assert str(first) not in intrusive
