@@ -59,3 +59,23 @@ async def test_only_a_removed_reference_is_a_fix_and_each_claim_is_announced(
 
     assert await scan(site, FINDING | {"claimable": [second]}) == ["vulnerability.reopened"]
     assert await scan(site, references=claimed) == [], "The first name belongs to the finding's past."
+
+
+async def test_deleting_a_name_fixes_its_record_and_its_unclaimed_site_but_not_its_servers_pages(
+    merge_harness: MergeHarness,
+) -> None:
+    site, claimable = merge_harness, FINDING | {"claimable": NAMES}
+    record = claimable | {"check": "dangling-cname", "url": None}
+    await scan(site, claimable, record, claimable | {"check": "unclaimed-site"})
+
+    for minute in (10, 20):
+        site.run_id = await site.add_run()
+        deleted = {"name": "app.lab.test", "absent": True, "authoritative": True}
+        await site.merge(Category.SUBDOMAINS, site.job(Category.SUBDOMAINS, deleted, minute=minute))
+
+    rows = await site.rows("SELECT check_id, status FROM vulnerabilities WHERE workspace_id = $1")
+    assert dict(map(tuple, rows)) == {
+        CHECK: "open",
+        "dangling-cname": "resolved",
+        "unclaimed-site": "resolved",
+    }

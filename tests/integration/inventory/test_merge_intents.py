@@ -88,6 +88,18 @@ async def test_hint_follows_the_login_of_the_main_site(merge_harness: MergeHarne
     assert reason.startswith("The main site no longer asks for a login")
 
 
+async def test_older_response_tells_about_a_login_only_if_no_newer_one_has(
+    merge_harness: MergeHarness,
+) -> None:
+    site, seen = merge_harness, []
+    for minute, access in ((9, None), (2, "login"), (1, "open")):
+        record = {"url": ORIGIN, "status": 200, "access": access}
+        await site.merge(Category.HTTP_PROBE, site.job(Category.HTTP_PROBE, record, minute=minute))
+        seen.append(await site.pool.fetchval("SELECT access FROM asset_services"))
+
+    assert seen == [None, "login", "login"]
+
+
 async def test_unintended_port_is_resolved_only_by_closing_it(merge_harness: MergeHarness) -> None:
     site, address = merge_harness, "127.7.0.3"
 

@@ -497,7 +497,7 @@ async def serve_grpc(
     async def reflect(requests: Any, context: Any) -> AsyncIterator[bytes]:
         async for _ in requests:
             if isinstance(answer, grpc.StatusCode):
-                await context.abort(answer, "")
+                await context.abort(answer, "Invalid API key" if answer is grpc.StatusCode.UNKNOWN else "")
             else:
                 yield encode_field(6, b"".join(encode_field(1, encode_field(1, name)) for name in answer))
 
@@ -527,7 +527,14 @@ async def test_grpc_server_is_only_asked_for_its_services(version: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "answer", [grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED, [b"grpc.health.v1.Health"]]
+    "answer",
+    [
+        grpc.StatusCode.UNAUTHENTICATED,
+        grpc.StatusCode.PERMISSION_DENIED,
+        grpc.StatusCode.UNKNOWN,
+        [b"grpc.health.v1.Health"],
+        [b"grpc.reflection.v1.ServerReflection"],
+    ],
 )
 async def test_grpc_server_with_a_login_or_only_health_passes(answer: Any) -> None:
     async with serve_grpc("v1", answer) as (target, _):
