@@ -270,6 +270,19 @@ async def test_retest_finds_the_port_and_then_repeats_the_check(
     assert [step.tool_id for step in before if step.tool_id != "dnsprobe"] == needed
 
 
+async def test_retest_also_runs_the_checks_whose_findings_it_includes(merge_harness: MergeHarness) -> None:
+    site, category = merge_harness, Category.VULNERABILITIES
+    await start(site, "webcheck")
+    expected = {"django-debug": ["django-debug", "stack-trace"], "directory-listing": ["directory-listing"]}
+    await site.merge(category, site.job(category, *map(finding, expected)))
+
+    rows = await site.rows("SELECT id, check_id FROM vulnerabilities WHERE workspace_id = $1")
+    async with site.pool.acquire() as conn:
+        retests = {row["check_id"]: await plan_retest(conn, site.workspace_id, row["id"]) for row in rows}
+
+    assert {name: each.definition.steps[-1].config["only"] for name, each in retests.items()} == expected
+
+
 @pytest.mark.breaks_invariants  # Jobs are completed without an attempt.
 async def test_silent_range_of_a_responding_host_is_only_counted(merge_harness: MergeHarness) -> None:
     await merge_harness.add_asset("www.lab.test", ADDRESS)
