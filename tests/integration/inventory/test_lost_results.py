@@ -100,6 +100,7 @@ async def test_adding_a_finding_again_erases_nothing(
         "description": "Any token works.",
         "evidence": "The reset worked twice.",
         "cvss_score": 8.1,
+        "references": ["https://example.com/report"],
     }
     for body in (
         first,
@@ -111,7 +112,9 @@ async def test_adding_a_finding_again_erases_nothing(
 
     [finding] = (await caller.http.get("/v1/findings")).json()["items"]
     assert [finding[name] for name in ("severity", "description", "cvss_score")] == ["low", "New.", 8.1]
-    assert await importer.rows("SELECT evidence FROM vulnerabilities") == {("The reset worked twice.",)}
+    assert await importer.rows("SELECT evidence, reference_urls[1] FROM vulnerabilities") == {
+        ("The reset worked twice.", "https://example.com/report")
+    }
     assert await importer.rows("SELECT comment FROM finding_activity") == {
         ("It was entered again.\nPrevious severity: high",),
         ("It was entered again.\nPrevious description: Any token works.",),

@@ -3,6 +3,7 @@
 import pytest
 
 from runlane.scanning.tools import Category
+from tests.support.factories import insert_network
 from tests.support.registry.merge_harness import MergeHarness
 
 pytestmark = pytest.mark.integration
@@ -42,3 +43,17 @@ async def test_workspaces_with_the_same_host_in_one_merge_have_their_own_intents
     await pool.execute("UPDATE declarations SET ports = '22,80'")
 
     assert await scan(2) == [[443], [], [80]]
+
+
+async def test_declaration_covers_its_own_network_or_else_all(merge_harness: MergeHarness) -> None:
+    pool, workspace_id = merge_harness.pool, merge_harness.workspace_id
+    office, plant = [await insert_network(pool, workspace_id, name) for name in ("office", "plant")]
+    await pool.execute("UPDATE targets SET network_id = $1", office)
+    await pool.execute("UPDATE assets SET network_id = $1", office)
+    await pool.execute(DECLARE, workspace_id, "22")
+
+    for minute, (network_id, expected) in enumerate([(None, [80, 443]), (plant, []), (office, [80, 443])]):
+        await pool.execute("UPDATE declarations SET network_id = $1", network_id)
+        job = merge_harness.job(Category.PORTS_SCANNER, *PORTS, minute=minute + 1)
+        await merge_harness.merge(Category.PORTS_SCANNER, job)
+        assert [row["port"] for row in await merge_harness.rows(REPORTED)] == expected

@@ -105,6 +105,7 @@ async def test_rate_counts_ended_items_until_the_period_is_over(pool: Pool, work
     assert await pool.fetchval("SELECT count(*) FROM work_starts") == 2
 
 
+@pytest.mark.core
 async def test_concurrent_claim_skips_only_the_limited_kind(pool: Pool, workspace_id: UUID) -> None:
     queue = QueueHarness(pool, workspace_id)
     await queue.add(item())

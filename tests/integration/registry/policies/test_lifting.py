@@ -380,6 +380,14 @@ async def test_address_in_a_range_keeps_each_kind_of_policy(estate: Estate, kind
     assert f"the {kind} {policy_id} (tag fragile)" in response.json()["detail"]
 
 
+async def test_weekly_blackout_window_protects_although_it_has_no_end(estate: Estate) -> None:
+    await estate.add_targets("a.test,fragile")
+    weekly = {"weekdays": [1], "begins": "22:00", "ends": "23:00"}
+    await estate.send("POST", "blackouts", {"weekly": weekly, "scope": {"tags": ["fragile"]}})
+
+    assert_refused(await estate.untag("targets", "fragile", targets=["a.test"]), "a.test")
+
+
 async def test_ended_policies_protect_nothing(estate: Estate) -> None:
     await estate.add_targets("a.test,fragile")
     await estate.send("DELETE", f"pauses/{await estate.restrict('pause', tags=['fragile'])}")

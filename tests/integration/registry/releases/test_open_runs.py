@@ -67,6 +67,7 @@ async def test_optional_fields_reach_open_runs_and_their_compensations(shop: Sho
     assert [each["release"] for each in detail["selected"]["call"]["attempts"]] == ["shop@2"]
 
 
+@pytest.mark.core
 async def test_check_names_what_would_be_lost_and_the_step_waits_for_code_that_fits(shop: Shop) -> None:
     await shop.serve("1", ORDER)
     run_id = await shop.start(until_step="review", **ADA)

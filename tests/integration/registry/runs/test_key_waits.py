@@ -229,6 +229,17 @@ async def test_run_that_waits_for_its_key_holds_up_no_other_key(shop):
     assert await shop.read_statuses(waiter, other) == ["accepted", "running"]
 
 
+async def test_run_that_takes_its_key_still_waits_for_its_turn(shop):
+    await shop.save("build", BUILD, concurrency=1)
+    first = await push(shop, "a", "wait")
+    await shop.claim()
+    waiter, other = await push(shop, "b", "wait"), await push(shop, "x", "wait", branch="dev")
+
+    await finish(shop, first)
+
+    assert sorted(await shop.read_statuses(waiter, other)) == ["accepted", "running"]
+
+
 @pytest.mark.parametrize("shop", ["server"], indirect=True)
 async def test_retried_request_and_another_workspace_replace_nothing(shop):
     runs = shop.flow.runs

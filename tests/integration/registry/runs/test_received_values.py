@@ -21,6 +21,7 @@ SHIP = echo("paid") | {"arguments": {"value": "paid"}}
 
 @pytest.mark.checks_route_event("POST /v1/runs/{run_id}/steps/{step_id}/send")
 @pytest.mark.parametrize(("is_early", "value"), [(True, 5), (False, None)])
+@pytest.mark.core
 async def test_value_is_received_once(flow: Flow, is_early: bool, value: object) -> None:
     await flow.start(invoice=echo(), paid=PAID, ship=SHIP)
     if not is_early:
@@ -120,6 +121,7 @@ async def test_wrong_source_or_schema_is_refused(flow: Flow, steps: dict[str, An
 
 
 @pytest.mark.parametrize("verb", ["approve", "refuse"])
+@pytest.mark.core
 async def test_redaction_changes_nothing_that_a_step_receives(flow: Flow, verb: str) -> None:
     reason = "Bank authorization: 884213, transfer it"
     value = {"authorization_amount": 1250, "sku": "sk-1042-blue", "note": reason}

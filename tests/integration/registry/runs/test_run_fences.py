@@ -175,6 +175,7 @@ async def test_run_updates_do_not_wait_for_foreign_key_locks(idle_harness: RunHa
     assert cancelled.jobs == 2
 
 
+@pytest.mark.core
 async def test_repeated_call_number_returns_the_same_batches(idle_harness: RunHarness) -> None:
     run_id = await idle_harness.begin(graph(a=[]), count=5)
     await enroll(idle_harness.pool, idle_harness.workspace_id)
