@@ -52,7 +52,7 @@ async def test_declaration_covers_its_own_network_or_else_all(merge_harness: Mer
     await pool.execute("UPDATE assets SET network_id = $1", office)
     await pool.execute(DECLARE, workspace_id, "22")
 
-    for minute, (network_id, expected) in enumerate([(None, [80, 443]), (plant, []), (office, [80, 443])]):
+    for minute, (network_id, expected) in enumerate([(plant, []), (office, [80, 443]), (None, [80, 443])]):
         await pool.execute("UPDATE declarations SET network_id = $1", network_id)
         job = merge_harness.job(Category.PORTS_SCANNER, *PORTS, minute=minute + 1)
         await merge_harness.merge(Category.PORTS_SCANNER, job)

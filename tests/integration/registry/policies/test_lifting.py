@@ -385,7 +385,7 @@ async def test_weekly_blackout_window_protects_although_it_has_no_end(estate: Es
     weekly = {"weekdays": [1], "begins": "22:00", "ends": "23:00"}
     await estate.send("POST", "blackouts", {"weekly": weekly, "scope": {"tags": ["fragile"]}})
 
-    assert_refused(await estate.untag("targets", "fragile", targets=["a.test"]), "a.test")
+    assert_refused(await estate.untag("targets", "fragile", targets=["a.test"]), "*.a.test")
 
 
 async def test_ended_policies_protect_nothing(estate: Estate) -> None:
