@@ -5,11 +5,13 @@ import asyncio
 import os
 import re
 import sys
+import tempfile
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict
+from pathlib import Path
 from typing import Final
 
 from temporalio.client import Client
@@ -18,9 +20,9 @@ from benchmarks import docs, latency, publishing, registry, work_kinds
 from benchmarks.cost import Cost
 from benchmarks.installation import announce, describe_servers, open_installation
 from benchmarks.peers import baseline, chain, neighbours, runs, steady, waiting, waiting_app, waiting_tables
-from benchmarks.peers import work_kinds as recovery_kinds
-from benchmarks.peers.contenders import Contender, Peer, Registry, WorkQueue, open_peer
-from benchmarks.peers.model import HELD_JOBS, RECOVERY_LIMIT_S, Comparison, System, Workload
+from benchmarks.peers import work_kinds as peer_kinds
+from benchmarks.peers.contenders import Contender, Peer, Registry, WorkQueue, create_database
+from benchmarks.peers.model import HELD_JOBS, RECOVERY_LIMIT_S, Comparison, System, Workload, list_workloads
 from benchmarks.peers.queues.steady_loads import LOADS
 from benchmarks.waiting import wait_until
 from runlane.db.connection import open_pool
@@ -71,7 +73,7 @@ def _parser() -> argparse.ArgumentParser:
         "--only", nargs="+", choices=PARTS, default=PARTS, help="the parts to run; runs includes chain"
     )
     parser.add_argument("--systems", nargs="+", choices=systems, default=systems)
-    parser.add_argument("--workloads", nargs="+", choices=workloads, default=workloads, help="of the peers")
+    parser.add_argument("--workloads", nargs="+", choices=workloads, default=workloads)
     parser.add_argument(
         "--rounds", type=int, choices=range(1, 10), default=3, metavar="N", help="steady and waiting have one"
     )
@@ -91,10 +93,11 @@ def _scale(text: str) -> float:
 async def _open_contenders(
     options: argparse.Namespace, resources: AsyncExitStack, results: Comparison
 ) -> Contenders:
-    apps = f"{work_kinds.__name__},{recovery_kinds.__name__},{waiting_app.__name__}"
-    platform = await resources.enter_async_context(
-        open_installation({"RUNLANE_WORK_APPS": apps, "RUNLANE_WORK_APP_DIR": str(ROOT)})
-    )
+    apps = f"{work_kinds.__name__},{peer_kinds.__name__},{waiting_app.__name__}"
+    url_file = Path(resources.enter_context(tempfile.TemporaryDirectory()), "url")
+    variables = {"RUNLANE_WORK_APPS": apps, "RUNLANE_WORK_APP_DIR": str(ROOT)}
+    variables[peer_kinds.URL_FILE_VARIABLE] = str(url_file)
+    platform = await resources.enter_async_context(open_installation(variables))
     results.servers = describe_servers(platform.stack.folder)
     pool = await open_pool(platform.settings.database_system_url, size=4, name="bench")
     resources.push_async_callback(pool.close)
@@ -107,9 +110,11 @@ async def _open_contenders(
             client = await Client.connect(platform.settings.temporal_address)
             contenders[system] = Registry(platform, pool, http, client, targets)
         elif system is System.WORK:
-            contenders[system] = WorkQueue(platform, pool, http)
+            application_pool, url = await create_database(system, platform, resources)
+            await asyncio.to_thread(url_file.write_text, url)
+            contenders[system] = WorkQueue(platform, pool, http, application_pool)
         else:
-            contenders[system] = await open_peer(system, platform, resources)
+            contenders[system] = Peer(system, platform, *await create_database(system, platform, resources))
     return contenders
 
 
@@ -123,7 +128,7 @@ async def _measure_throughput(
     for number in range(1, options.rounds + 1):
         turns: dict[tuple[System, Workload], list[Cost]] = defaultdict(list)
         for system in filter(contenders.__contains__, TURNS):
-            workloads = [Workload.EVENTS] if system.is_runlane else list(map(Workload, options.workloads))
+            workloads = [each for each in list_workloads(system) if each in options.workloads]
             async with _take_turn(system, contenders[system], options.scale):
                 for workload in workloads:
                     cost = await contenders[system].run(workload, _jobs(system, options.scale))

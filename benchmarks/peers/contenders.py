@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import batched
 from typing import Final, Protocol
 from urllib.parse import urlsplit, urlunsplit
 from uuid import UUID
@@ -43,6 +44,7 @@ SELECT EXISTS (SELECT FROM work_items w WHERE {runnable_sql("w")})
   OR EXISTS (SELECT FROM work_items w WHERE {running_sql("w")})
 """  # noqa: S608  # Interpolates only constants.
 
+_CLEAR: Final = "TRUNCATE results, assets, attempts, outbox, inbox; UPDATE consumed SET events = 0"
 _WRITTEN: Final = """
 SELECT (SELECT count(*) FROM results), (SELECT count(*) FROM assets), (SELECT count(*) FROM attempts),
   (SELECT count(*) FROM outbox), (SELECT count(*) FROM inbox)
@@ -160,19 +162,36 @@ class Registry(_Runlane):
         await self._replace("scan")
 
 
+@dataclass(frozen=True, slots=True)
 class WorkQueue(_Runlane):
+    application_pool: Pool
+
     async def run(self, workload: Workload, jobs: int) -> Cost:
         ids: list[UUID] = []
+        action = "empty" if workload is Workload.EMPTY else "write"
+        worker = cpu.Family(self.platform.stack.pid("work"))
+
+        def read_cpu() -> dict[str, float]:
+            return cpu.spent(self.platform.stack) | {"work": worker.read()}
+
+        async def is_idle() -> bool:
+            worker.sample()
+            return await self._is_idle()
 
         async def load() -> None:
             began = time.perf_counter()
-            while count := min(MAX_ITEMS_PER_REQUEST, jobs - len(ids)):
-                ids.extend(await self.enqueue([{"kind": NOOP.name}] * count))
-            await wait_until(self._is_idle, began)
+            for numbers in batched(range(jobs), MAX_ITEMS_PER_REQUEST, strict=False):
+                payloads = ({"action": action, "number": number} for number in numbers)
+                ids.extend(await self.enqueue([{"kind": "bench.job", "payload": each} for each in payloads]))
+                worker.sample()
+            await wait_until(is_idle, began)
             await wait_until_drained(self.pool, began)
 
+        await self.application_pool.execute(_CLEAR)
+        await wait_until(lambda: self.pool.fetchval("SELECT true FROM work_kinds WHERE name = 'bench.job'"))
         await wait_until_drained(self.pool)
-        cost = await measure_cost(self.pool, lambda: cpu.spent(self.platform.stack), jobs, load)
+        cost = await measure_cost(self.pool, read_cpu, jobs, load)
+        await _check_writes(System.WORK, self.application_pool, workload, jobs)
         done = await self.pool.fetchval(
             "SELECT count(*) FROM work_items WHERE id = ANY($1) AND status = 'done'", ids
         )
@@ -243,21 +262,12 @@ class Peer:
             if workload is Workload.EVENTS:
                 await wait_until(is_consumed, began)
 
-        await self._pool.execute(
-            "TRUNCATE results, assets, attempts, outbox, inbox; UPDATE consumed SET events = 0"
-        )
+        await self._pool.execute(_CLEAR)
         helpers = ("relay", "consumer") if workload is Workload.EVENTS else ()
         await asyncio.gather(*(self._start(name, "events", name) for name in helpers))
         cost = await measure_cost(self._pool, self._cpu, jobs, load)
         await self._stop(*helpers)
-        (written,) = await self._pool.fetch(_WRITTEN)
-        expected = {
-            Workload.EMPTY: (0, 0, 0, 0, 0),
-            Workload.WRITES: (jobs, jobs, jobs, events, 0),
-            Workload.EVENTS: (jobs, jobs, jobs, 0, events),
-        }[workload]
-        if tuple(written) != expected:
-            raise RuntimeError(f"{self._system} wrote {tuple(written)} rows instead of {expected}.")
+        await _check_writes(self._system, self._pool, workload, jobs)
         await vacuum(self._url)
         return cost
 
@@ -349,8 +359,20 @@ class Peer:
             raise RuntimeError(f"The {name} of {self._system} exited. Its output is above.")
 
 
-async def open_peer(system: System, platform: Platform, resources: AsyncExitStack) -> Peer:
-    """Create a peer's database with the application's tables."""
+async def _check_writes(system: System, pool: Pool, workload: Workload, jobs: int) -> None:
+    (written,) = await pool.fetch(_WRITTEN)
+    events = jobs * application.EVENTS_PER_JOB
+    expected = {
+        Workload.EMPTY: (0, 0, 0, 0, 0),
+        Workload.WRITES: (jobs, jobs, jobs, events, 0),
+        Workload.EVENTS: (jobs, jobs, jobs, 0, events),
+    }[workload]
+    if tuple(written) != expected:
+        raise RuntimeError(f"{system} wrote {tuple(written)} rows instead of {expected}.")
+
+
+async def create_database(system: System, platform: Platform, resources: AsyncExitStack) -> tuple[Pool, str]:
+    """Create a system's database with the application's tables, and return a pool and its URL."""
     admin_url = platform.stack.database_admin
     if admin_url is None:
         raise RuntimeError("This benchmark requires the embedded PostgreSQL server.")
@@ -359,7 +381,7 @@ async def open_peer(system: System, platform: Platform, resources: AsyncExitStac
     url = _with_path(admin_url, system)
     pool = await resources.enter_async_context(asyncpg.create_pool(url, min_size=1, max_size=1))
     await pool.execute(application.SCHEMA)
-    return Peer(system, platform, pool, url)
+    return pool, url
 
 
 async def _execute(url: str, *statements: str) -> None:

@@ -28,7 +28,13 @@ class Workload(StrEnum):
     EMPTY = "empty"
     WRITES = "writes"
     EVENTS = "events"
-    """The writes, a relay to Redis and a consumer. Runlane cannot do less, so it runs only this workload."""
+    """The writes, a relay to Redis and a consumer."""
+
+
+def list_workloads(system: System) -> list[Workload]:
+    """The registry has no handler, and always relays. The work queue relays only its own events."""
+    own = {System.REGISTRY: [Workload.EVENTS], System.WORK: [Workload.EMPTY, Workload.WRITES]}
+    return own.get(system, list(Workload))
 
 
 LABELS: Final = {
@@ -41,7 +47,7 @@ LABELS: Final = {
 }
 WORKLOAD_LABELS: Final = {
     Workload.EMPTY: "Empty handler",
-    Workload.WRITES: "Equal writes",
+    Workload.WRITES: "Same writes",
     Workload.EVENTS: "Writes, relay and consumer",
 }
 
@@ -146,7 +152,7 @@ class Comparison:
         return cls(document["versions"], rounds, *waits, document["servers"])
 
     def costs(self, system: System, workload: Workload) -> list[Cost]:
-        return self.rounds.get(system, {}).get(Workload.EVENTS if system.is_runlane else workload, [])
+        return self.rounds.get(system, {}).get(workload, [])
 
     def rate(self, system: System, workload: Workload) -> float:
         """Return the median jobs per second."""

@@ -19,15 +19,23 @@ def _recovery(results: Comparison, system: System) -> str:
 
 
 def headline(document: Document) -> str:
-    """Return one column per system, with the workload that is closest to Runlane's."""
+    """Return one column per queue, with the workloads in which all run the same handler."""
     results = Comparison.from_document(document)
+    queues = [system for system in System if system is not System.REGISTRY]
+
+    def rate(system: System, workload: Workload) -> str:
+        return f"{results.rate(system, workload):,.0f}" if results.costs(system, workload) else "Not measured"
+
     rows = [
-        ["Jobs per second", *(f"{results.rate(system, Workload.EVENTS):,.0f}" for system in System)],
-        ["Idle pickup, median", *(f"{results.latency_ms[system][0]:.0f} ms" for system in System)],
-        ["Recovery after a kill", *(_recovery(results, system) for system in System)],
+        *(
+            [f"Jobs per second, {WORKLOAD_LABELS[each].lower()}", *(rate(system, each) for system in queues)]
+            for each in (Workload.EMPTY, Workload.WRITES)
+        ),
+        ["Idle pickup, median", *(f"{results.latency_ms[system][0]:.0f} ms" for system in queues)],
+        ["Recovery after a kill", *(_recovery(results, system) for system in queues)],
     ]
     origin = "{cores} cores, `{commit}`".format(**document["origin"])
-    return markdown_table([origin, *(LABELS[system] for system in System)], rows)
+    return markdown_table([origin, *(LABELS[system] for system in queues)], rows)
 
 
 def tables(document: Document) -> str:
@@ -35,7 +43,7 @@ def tables(document: Document) -> str:
     throughput = [
         [
             LABELS[system],
-            "All writes, relay and five lanes" if system.is_runlane else WORKLOAD_LABELS[workload],
+            "All writes, relay and five lanes" if system is System.REGISTRY else WORKLOAD_LABELS[workload],
             f"{costs[0].jobs:,}",
             f"{results.rate(system, workload):,.0f}",
             " / ".join(f"{cost.jobs_per_s:,.0f}" for cost in costs),
@@ -82,7 +90,9 @@ def chart(document: Document) -> str:
         y += _ROW_HEIGHT
         title = f"{WORKLOAD_LABELS[workload]}: jobs per second"
         shapes.append(f'<text x="12" y="{y}" font-weight="bold">{title}</text>')
-        rates = {system: results.rate(system, workload) for system in System}
+        rates = {
+            system: results.rate(system, workload) for system in System if results.costs(system, workload)
+        }
         for system, rate in sorted(rates.items(), key=lambda item: -item[1]):
             y += _ROW_HEIGHT
             width = round(_BAR_WIDTH * rate / max(rates.values()))
@@ -93,7 +103,9 @@ def chart(document: Document) -> str:
                 f'<text x="{_BARS_LEFT + width + 6}" y="{y}">{rate:,.0f}</text>',
             ]
         y += _ROW_HEIGHT // 2
-    note = "Runlane always makes its writes and runs its relay and five consumers, so its results repeat."
+    note = (
+        "In every workload, Runlane also records each attempt, and relays its own events to five consumers."
+    )
     shapes.append(f'<text x="12" y="{y + _ROW_HEIGHT}" font-size="12">{note}</text>')
     height = y + _ROW_HEIGHT + 14
     return "\n".join(

@@ -96,13 +96,13 @@ def report_ready() -> None:
     print(flush=True)
 
 
-async def open_handler() -> Callable[[Job], Awaitable[None]]:
+async def open_handler(url: str = "") -> Callable[[Job], Awaitable[None]]:
     """Return the job handler of the asynchronous queues."""
 
     async def skip_reset(_: object) -> None:
         """Saves the statement with which asyncpg resets each released connection."""
 
-    pool = await asyncpg.create_pool(database_url(), min_size=1, max_size=POOL_SIZE, reset=skip_reset)
+    pool = await asyncpg.create_pool(url or database_url(), min_size=1, max_size=POOL_SIZE, reset=skip_reset)
 
     async def handle(job: Job) -> None:
         if job["action"] == "write":
