@@ -297,6 +297,8 @@ async def _check_hosts(site: Installation) -> str:
 
 
 async def _check_gateway(site: Installation) -> str:
+    if not site.snapshot.has_gateway and site.snapshot.is_access_held:
+        return "Not needed while access is held."
     if not site.snapshot.has_gateway and site.snapshot.workers:
         remedy = site.advise("Start `runlane admin serve gateway`.", "gateway")
         raise Unhealthy(f"Scan workers have no gateway to Temporal. {remedy}")

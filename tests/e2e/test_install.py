@@ -101,6 +101,9 @@ def test_wheel_alone_runs_the_readmes_workflow(tmp_path: Path) -> None:
     assert len((install + start).splitlines()) == 3
     assert "warning" not in result.stderr.lower()
     assert "only for trying" not in result.stderr
+    logs = {log.name: log.read_text() for log in (project / ".runlane/logs").glob("*.log")}
+    assert "fork-server.log" in logs
+    assert [name for name, text in logs.items() if "ModuleNotFoundError" in text] == []
     assert "Temporal CLI  temporal workflow list --address 127.0.0.1:" in result.stderr
     assert int((tmp_path / "size.txt").read_text().split()[0]) <= MAX_SERVER_BYTES
     with ZipFile(wheel) as archive:
