@@ -21,6 +21,8 @@ from tests.support.api_harness import assert_problem
 from tests.support.api_resources import operations
 from tests.support.cli import run_cli
 from tests.support.console.client import anonymous, create_link
+from tests.support.health import run_check
+from tests.support.scanner.scan_host import enroll
 from tests.support.work.single_claims import claim_items
 from tests.support.work.work_queue_harness import QueueHarness, item
 
@@ -241,3 +243,13 @@ async def test_installation_keeps_its_id_when_its_first_workspace_is_deleted(poo
         await conn.execute("UPDATE workspaces SET deleted_at = now() WHERE id = $1", workspace_id)
 
         assert await marks.find_installation_id(conn) == workspace_id
+
+
+async def test_missing_gateway_is_no_fault_while_access_is_held(settings, pool, workspace_id):
+    await enroll(pool, workspace_id)
+    assert "no gateway" in (await run_check(settings, "gateway")).detail
+
+    held = "INSERT INTO database_progress (copy_id, checked_at, is_access_held) VALUES ($1, now(), true)"
+    await pool.execute(held, workspace_id)
+
+    assert (await run_check(settings, "gateway")).detail == "Not needed while access is held."

@@ -152,7 +152,8 @@ async def test_bulk_rerun_shows_its_failures_and_can_be_narrowed(flow: Flow, con
 
     form = await console.open(path)
 
-    rows = [" ".join(row.text(separator=" ").split()) for row in select(form, ".preview tbody tr")]
+    failures = select(form, ".preview:has([data-label=Messages]) tbody tr")
+    rows = [" ".join(row.text(separator=" ").split()) for row in failures]
     assert [row.partition(" Only these")[0] for row in rows] == [
         "checkout, step reserve: 2 runs",
         "checkout, step charge: 1 run",
