@@ -204,6 +204,7 @@ order.child("paid", payment, needs=[review, gate])
 """
 
 
+@pytest.mark.ci
 async def test_parents_approval_is_asked_again_for_its_childs_converted_input(shop: Shop) -> None:
     await shop.serve("1", PARENT)
     run_id = await shop.start(cents=1250)
