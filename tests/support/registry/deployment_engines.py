@@ -82,6 +82,10 @@ class InlineEngine:
         sys.modules[_MODULE] = self._modules[number]
         return {(key, step) for key, run in self._runs.items() for step, _ in self._judge(run).list_misfits()}
 
+    @property
+    def releases(self) -> Mapping[str | None, Code]:
+        return self._releases
+
     def _judge(self, run: _InlineRun) -> RunFit:
         return RunFit(run.data, self._releases[str(self._current)], self._releases)
 
