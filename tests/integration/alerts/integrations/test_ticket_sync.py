@@ -35,6 +35,13 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 GITEA = IntegrationKind.GITEA
 every_tracker = pytest.mark.parametrize("team", [GITEA, *KINDS], indirect=True)
 gitea_only = pytest.mark.parametrize("team", [GITEA], indirect=True)
+GITHUB_IN_CI = pytest.param(IntegrationKind.GITHUB, marks=pytest.mark.ci)
+gitea_and_github = pytest.mark.parametrize("team", [GITEA, GITHUB_IN_CI], indirect=True)
+every_tracker_and_github_in_ci = pytest.mark.parametrize(
+    "team",
+    [GITEA, GITHUB_IN_CI, *(each for each in KINDS if each is not IntegrationKind.GITHUB)],
+    indirect=True,
+)
 RETESTS = "SELECT count(*) FROM job_histories WHERE rescan_of IS NOT NULL"
 ADD_MEMBER = "INSERT INTO members (workspace_id, subject) VALUES ($1, 'ana@example.com') RETURNING id"
 TOLD_MEMBERS = "SELECT array_agg(data ->> 'member_id') FROM outbox WHERE type = 'vulnerability.updated'"
@@ -194,7 +201,7 @@ async def test_closing_a_ticket_retests_a_real_server_until_it_is_fixed(
         stop.set()
 
 
-@every_tracker
+@every_tracker_and_github_in_ci
 async def test_tracker_that_is_down_slow_or_outdated_loses_and_repeats_nothing(team: Team) -> None:
     network, pool = team.network, team.harness.pool
     network.is_slow = True
@@ -255,7 +262,7 @@ async def test_result_outlasts_an_outage_that_uses_up_its_retries(team: Team) ->
     assert (is_open, len(comments)) == (False, 1)
 
 
-@gitea_only
+@gitea_and_github
 async def test_retest_that_could_not_check_reopens_nothing_until_a_scan_sees_it(team: Team) -> None:
     await team.request()
     await team.tracker.close()
@@ -275,7 +282,7 @@ async def test_retest_that_could_not_check_reopens_nothing_until_a_scan_sees_it(
     assert "A later scan found it again." in comment
 
 
-@gitea_only
+@gitea_and_github
 async def test_retest_that_cannot_start_is_reported_and_a_settled_finding_needs_none(team: Team) -> None:
     await team.request()
     await team.request(team.other_id)
@@ -295,7 +302,7 @@ async def test_retest_that_cannot_start_is_reported_and_a_settled_finding_needs_
     assert "cannot repeat it alone" in comment
 
 
-@every_tracker
+@every_tracker_and_github_in_ci
 async def test_linked_ticket_on_a_later_page_retests_each_of_its_findings(
     team: Team, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -352,7 +359,7 @@ async def test_issue_with_the_same_number_in_another_repository_is_left_alone(
     assert await team.retests() == 0
 
 
-@pytest.mark.parametrize("team", [IntegrationKind.GITHUB], indirect=True)
+@pytest.mark.parametrize("team", [GITHUB_IN_CI], indirect=True)
 async def test_exposure_that_ends_and_returns_without_an_event_moves_its_ticket(team: Team) -> None:
     await team.request()
     change = """UPDATE vulnerabilities SET verdict = 'possible', upgrade = 'Upgrade nginx', status = $1,
@@ -369,7 +376,7 @@ async def test_exposure_that_ends_and_returns_without_an_event_moves_its_ticket(
     assert await team.retests() == 1
 
 
-@pytest.mark.parametrize("team", [IntegrationKind.GITHUB], indirect=True)
+@pytest.mark.parametrize("team", [GITHUB_IN_CI], indirect=True)
 async def test_closed_ticket_of_an_exposure_reports_the_whole_upgrade(team: Team) -> None:
     await team.request()
     await team.harness.pool.execute(
@@ -384,7 +391,7 @@ async def test_closed_ticket_of_an_exposure_reports_the_whole_upgrade(team: Team
     assert (reported, await team.retests()) == (2, 1)
 
 
-@pytest.mark.parametrize("team", [IntegrationKind.GITHUB], indirect=True)
+@pytest.mark.parametrize("team", [GITHUB_IN_CI], indirect=True)
 async def test_sync_respects_retry_after_and_is_queued_once(team: Team) -> None:
     await team.request()
     await team.tracker.close()
@@ -423,7 +430,7 @@ async def test_requested_ticket_names_the_host(team: Team) -> None:
     assert " on found.lab.test" in team.tracker.issues[0].fields["title"]
 
 
-@pytest.mark.parametrize("team", [IntegrationKind.GITHUB], indirect=True)
+@pytest.mark.parametrize("team", [GITHUB_IN_CI], indirect=True)
 async def test_invalid_request_names_a_remedy(team: Team) -> None:
     http, path = team.caller.http, f"/v1/findings/{team.finding_id}/tickets"
     for link in ("https://github.test/acme/other/issues/1", "https://github.test/acme/app/pull/1", "SEC-1"):
