@@ -15,6 +15,7 @@ from api.health.workspace_problems import find_workspace_problems
 from lanes.tasks.triggers import start_triggered
 from runlane.core.errors import Invalid
 from runlane.db.connection import Connection, open_pool, workspace_transaction
+from runlane.registry.definitions import service as definitions
 from runlane.work.applications import register_kinds
 from runlane.workspaces.api_keys import NewKey, create_key
 from runlane_sdk import Workflow
@@ -155,6 +156,9 @@ async def test_workers_of_different_modules_share_a_release(api: ApiHarness, cal
     assert await apply(api, worker("2", a=a2).renew) == ["a2", "b1"]
     assert await apply(api, worker("2", b=b2).renew) == ["a2", "b2"]
     assert await apply(api, worker("1", a=a1, b=b1, c=c1).renew) == ["a2", "b2"]
+    assert await count_audited(api, "release.add") == 1
+    assert await apply(api, worker("1", a=a1, b=b1, c=c1).renew) == ["a2", "b2"]
+    assert await count_audited(api, "release.add") == 1
     assert await apply(api, worker("3", a=a2, b=b2).renew, worker("4", a=None).renew) == ["a2", "b2"]
     assert await apply(api, worker("4", b=b2).renew) == ["b2"]
     await roll_back(caller, "1")
@@ -334,6 +338,42 @@ async def test_console_and_commands_show_releases_and_roll_back(
     assert await apply(api) == ["old"]
     await terminal.run("workflow", "rollback", "shop", "--to", "new")
     assert await apply(api) == ["new"]
+
+
+async def test_plan_of_a_rollback_names_the_removed_workflows_and_a_missing_worker(
+    api: ApiHarness, caller: Caller
+) -> None:
+    async def preview(to: str | None) -> str:
+        body = {"application": "shop", "to": to}
+        return str((await caller.http.post("/v1/releases/rollback/preview", json=body)).json()["summary"])
+
+    old = load("old")
+    others = {name: build(name, "new") for name in ("mail", "bill")}
+    await apply(api, old.renew, worker("new", reports=build("report", "new"), **others).renew)
+
+    assert (await preview(None)).endswith("which are removed: bill, mail.")
+    assert (await preview("new")).endswith("will use shop@new. Open runs keep their steps.")
+    await apply(api, old.stop)
+    await api.pool.execute("UPDATE release_workers SET live_until = now() - interval '1 day'")
+    assert "It has no worker" in await preview("shop@old")
+    assert await apply(api) == ["new"] * 3
+
+
+async def test_release_may_fill_the_quota_that_other_definitions_leave(
+    api: ApiHarness, caller: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def declare(revision: str, *names: str) -> FakeWorker:
+        return FakeWorker(uuid4().hex, "shop", revision, ["shop"], [build(each, revision) for each in names])
+
+    monkeypatch.setattr(definitions, "QUOTA", replace(definitions.QUOTA, maximum=3))
+    theirs = [await insert_workspace(api.pool, "theirs")]
+    elsewhere = replace(declare("theirs", "x", "y"), application="crm", scope=theirs)
+    await caller.http.put("/v1/definitions", json={"definition": build("own", "saved").definition})
+
+    await apply(api, elsewhere.renew, declare("old", "a", "b").renew)
+    assert await apply(api, declare("new", "b", "c").renew) == ["new", "new", "saved", "theirs", "theirs"]
+    with pytest.raises(Invalid, match="has 3 workflows, and its workspace has 1 other"):
+        await apply(api, declare("large", "b", "c", "d").check)
 
 
 async def test_first_release_adopts_workflows_that_have_no_release(api: ApiHarness, caller: Caller) -> None:

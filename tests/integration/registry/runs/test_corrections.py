@@ -4,6 +4,8 @@ from uuid import UUID
 
 import pytest
 
+from runlane.registry.bulk.run_plans import list_resumed_children
+from runlane.registry.inspection.queries import RunFilter
 from tests.support.registry.shops import call
 from tests.support.registry.task_steps import echo
 
@@ -46,3 +48,27 @@ async def test_correction_of_a_parent_covers_each_failed_descendant_and_no_compl
 
     found = [(run.status, (await server.get(run.id))["redone_by"]) for run in family]
     assert sorted(found) == [("completed", None), *[("failed", new)] * 4]
+
+
+async def test_rerun_of_a_parent_is_planned_to_resume_the_failed_descendants_that_nothing_replaces(server):
+    async def list_resumed(limit=10):
+        workspace_id = await server.pool.fetchval(
+            "SELECT workspace_id FROM job_histories WHERE id = $1", root
+        )
+        async with server.pool.acquire() as conn:
+            return await list_resumed_children(conn, workspace_id, RunFilter(workflow="campaign"), limit)
+
+    await server.save("mail", MAIL)
+    await server.save("notice", {"jobs": {name: call("mail") for name in "abc"}})
+    await server.save("campaign", {"jobs": {"told": call("notice")}})
+    root = await server.start("campaign")
+    tasks = await server.claim()
+    for task, outcome in zip(tasks, ("complete", "fail", "fail"), strict=True):
+        await server.engine.finish(task.id, outcome, None)
+    await server.claim()
+    failed = sorted(run.id for run in await server.list_runs() if run.status == "failed" and run.id != root)
+
+    assert await list_resumed() == (failed, 3)
+    assert await list_resumed(limit=1) == (failed[:1], 3)
+    await correct(server, tasks[1].run_id, "mail")
+    assert await list_resumed() == ([each for each in failed if each != tasks[1].run_id], 2)
