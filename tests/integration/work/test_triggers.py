@@ -71,6 +71,28 @@ async def test_schedule_fires_once_per_time_without_overlap_or_backlog(
     assert latest == {"scheduled_at": "2020-01-09T06:00:00+01:00"}
 
 
+async def test_latest_item_of_each_workspace_overruns_once_a_second_time_has_passed(
+    pool: Pool, workspace_id: UUID
+) -> None:
+    async def find_after(hours: int) -> set[UUID]:
+        await pool.execute("UPDATE work_items SET created_at = now() - $1::interval", timedelta(hours=hours))
+        async with pool.acquire() as conn:
+            return set(await triggers.find_overrunning(conn))
+
+    other = await another_workspace(pool)
+    await deploy(pool, "w1", cron="@hourly", workspace="*")
+    await pool.execute("UPDATE work_kinds SET triggered_since = '2020-01-01Z'")
+    await tick(pool, "01T05:00")
+    items = dict(map(tuple, await pool.fetch("SELECT workspace_id, id FROM work_items")))
+
+    assert await find_after(1) == set()
+    assert await find_after(2) == {items[workspace_id], items[other.workspace_id]}
+    await QueueHarness(pool, workspace_id).cancel(items.pop(workspace_id))
+    assert await find_after(2) == set(items.values())
+    assert await tick(pool, "01T09:00") == 1
+    assert len(await find_after(2)) == 2
+
+
 @pytest.mark.parametrize(
     ("change", "count"), [({}, 0), ({"name": "renamed"}, 0), ({"cron": "@daily", "workspace": "*"}, 2)]
 )
@@ -177,6 +199,19 @@ async def publish(pool: Pool, *envelopes: Envelope) -> int:
 
 
 BOTH = ("vulnerability.detected", "work_item.failed")
+
+
+async def test_failure_of_a_task_starts_no_handler_only_where_that_task_handles_failures(
+    pool: Pool, workspace_id: UUID
+) -> None:
+    other = (await another_workspace(pool)).workspace_id
+    everywhere = escalate.kind.spec.model_copy(update={"name": "page", "workspace": "*"})
+    async with pool.acquire() as conn:
+        await register_kinds(conn, [notify.kind, escalate.kind, everywhere])
+
+    assert await publish(pool, failed(other, escalate.kind.name), failed(other, "page")) == 0
+    assert await publish(pool, failed(workspace_id, escalate.kind.name)) == 1
+    assert await publish(pool, failed(other, notify.kind.name)) == 3
 
 
 @pytest.mark.parametrize("stopped", [(), ("new",), ("new", "old", "restarted")])
