@@ -16,6 +16,7 @@ from lanes.tasks.triggers import start_triggered
 from runlane.core.errors import Invalid
 from runlane.db.connection import Connection, open_pool, workspace_transaction
 from runlane.registry.definitions import service as definitions
+from runlane.registry.releases.queries import list_releases
 from runlane.work.applications import register_kinds
 from runlane.workspaces.api_keys import NewKey, create_key
 from runlane_sdk import Workflow
@@ -374,6 +375,26 @@ async def test_release_may_fill_the_quota_that_other_definitions_leave(
     assert await apply(api, declare("new", "b", "c").renew) == ["new", "new", "saved", "theirs", "theirs"]
     with pytest.raises(Invalid, match="has 3 workflows, and its workspace has 1 other"):
         await apply(api, declare("large", "b", "c", "d").check)
+
+
+async def test_old_release_is_listed_only_while_it_is_current_served_or_in_use(
+    api: ApiHarness, caller: Caller
+) -> None:
+    for revision in ("current", "served", "used", "idle", *"abcde"):
+        loaded = load(revision)
+        await apply(api, loaded.renew, *([] if revision == "served" else [loaded.stop]))
+        if revision == "used":
+            await caller.http.post("/v1/runs", json={"definition": "report"})
+    await roll_back(caller, "current")
+
+    async with api.pool.acquire() as conn:
+        recent, complete = [
+            await list_releases(conn, caller.workspace_id, is_complete=each) for each in (False, True)
+        ]
+
+    assert [each.name.removeprefix("shop@") for each in recent] == [*"edcba", "used", "served", "current"]
+    assert [each.name for each in complete if each not in recent] == ["shop@idle"]
+    assert [each.name for each in recent if each.is_needed] == ["shop@served"]
 
 
 async def test_first_release_adopts_workflows_that_have_no_release(api: ApiHarness, caller: Caller) -> None:

@@ -5,6 +5,7 @@ from uuid import UUID
 
 import pytest
 
+from tests.support.api_harness import assert_problem
 from tests.support.registry.deployments import Shop, change
 from tests.support.waiting import until
 
@@ -372,3 +373,34 @@ def bill(amount: int) -> None: note("bill", amount)
     await until(lambda: shop.pool.fetchval("SELECT status = 'done' FROM work_items WHERE id = $1", mail))
     await until(lambda: shop.pool.fetchval("SELECT refused_by FROM work_items WHERE id = $1", bill))
     assert shop.effects == [["2", "mail", "ada"]]
+
+
+async def test_check_covers_dependent_calls_and_tasks_in_saved_definitions(shop: Shop) -> None:
+    source = """
+@task
+def mail(to: str) -> None: ...
+"""
+    await shop.serve("1", source)
+    await shop.stop()
+    call = {"kind": "shop.mail", "payload": {"to": "ada"}}
+    await shop.runs.post("work-items", items=[call, call | {"after": [0]}])
+    jobs = {
+        "go": {"run": "approval"},
+        "send": {"run": "task:shop.mail", "needs": ["go"], "config": {"to": "bob"}},
+    }
+    await shop.runs.post("runs", definition={"name": "notice", "jobs": jobs})
+    code: dict[str, Any] = {"application": "shop", "modules": ["shop"], "workflows": [], "tasks": {}}
+
+    removed = await shop.runs.post("releases/check", **code)
+    elsewhere = await shop.runs.post("releases/check", **code | {"modules": ["billing"]})
+    retyped = await shop.list_stranded(change(source, ("to: str", "to: int")))
+    misnamed = code | {"application": "store", "tasks": {"shop.mail": {}}}
+
+    assert (removed["runs"], removed["tasks"], removed["total"]) == (1, 2, 3)
+    assert (elsewhere["total"], elsewhere["unchecked"]) == (0, ["shop.mail"])
+    assert [(each["step_id"], each["release"]) for each in retyped] == [
+        ("send", None),
+        *[(None, "shop@1")] * 2,
+    ]
+    refused = await shop.runs.caller.http.post("/v1/releases/check", json=misnamed)
+    assert_problem(refused, 409, "release.other_application")

@@ -99,6 +99,54 @@ async def test_parent_is_no_longer_past_a_pivot_that_had_no_effect(shop: Shop) -
     assert (await shop.get(rerun))["owed_undos"] == []
 
 
+async def test_pivot_without_an_effect_frees_every_ancestor_and_stays_so(server: ServerShop) -> None:
+    await server.save("parcel", {"jobs": {"ship": echo() | {"pivot": True}}})
+    await server.save("box", {"jobs": {"inner": call("parcel")}})
+    await server.save(
+        "sale", {"jobs": {"charge": echo(), "refund": undo("charge"), "sent": call("box", "charge")}}
+    )
+    sale = await server.start("sale")
+    await server.do("charge")
+    child = (await server.do("ship", "crash")).run_id
+    await server.claim()
+
+    await server.post(child, "steps/ship/settle", reason="On the shelf", took_effect=False)
+
+    assert (await server.get(sale))["held_undos"] == ["refund"]
+    revoked = await server.post(child, "steps/ship/settle", reason="Gone", took_effect=True)
+    assert revoked["code"] == "step.outcome_known"
+    rerun = await server.rerun(sale, failed=True)
+    await server.do("ship", "fail")
+    await server.do("refund")
+    assert (await server.get(rerun))["owed_undos"] == []
+
+
+async def test_recorded_result_of_a_fan_out_is_corrected_by_its_job(server: ServerShop) -> None:
+    async def record(result: str, job_id: object = None) -> Any:
+        body = {"took_effect": True, "result": result, "job": job_id}
+        return (await server.post(run, "steps/ship/settle", reason="Asked", **body)).get("code")
+
+    ship = echo("items") | {"pivot": True, "for_each": "items"}
+    notify = echo("ship") | {"arguments": {"value": "ship"}}
+    await server.save("parcels", {"jobs": {"items": echo(), "ship": ship, "notify": notify}})
+    run = await server.start("parcels")
+    await server.do("items", result=[1, 2])
+    for task in await server.find("ship"):
+        await server.engine.finish(task.id, "crash", None)
+    await server.claim()
+    first, second = await server.pool.fetchval(
+        "SELECT array_agg(id::text ORDER BY subject_id) FROM jobs WHERE step_id = 'ship'"
+    )
+
+    assert await record("A", first) is None
+    assert await record("B") is None, "Only one outcome is still unknown."
+    assert await record("C") == "step.outcome"
+    assert await record("D", second) is None
+
+    await server.rerun(run, failed=True)
+    assert await _read_arguments(server, "notify") == [["A", "D"]]
+
+
 async def test_child_that_was_compensated_past_its_pivot_runs_again_only_if_its_step_is_named(
     shop: Shop,
 ) -> None:
