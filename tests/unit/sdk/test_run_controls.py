@@ -3,14 +3,15 @@
 import asyncio
 import inspect
 import pickle
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, get_type_hints
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
+from pydantic import BaseModel
 
-from runlane_sdk import InvalidInput, RunFailed, Workflow
+from runlane_sdk import ApiError, InvalidInput, RunFailed, Workflow
 from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
 
 trial = Workflow("trial", timeout="20d")
@@ -125,3 +126,58 @@ def test_failed_run_has_the_exception_as_its_cause(queue: InlineQueue) -> None:
         trial.start().result(link)
 
     assert raised.value.__cause__ is error
+
+
+def test_control_of_the_wrong_step_or_at_the_wrong_time_is_refused(queue: InlineQueue) -> None:
+    def read_code(action: Any, *args: object) -> str | None:
+        with pytest.raises(ApiError) as raised:
+            action(*args)
+        return raised.value.code
+
+    queue.freeze_time()
+    run = trial.start()
+
+    assert read_code(run.approve, "review") == "step.waiting"
+    assert read_code(run.approve, "pause") == "step.not_approval"
+    assert read_code(queue.end_retest, run, "pause", "fixed") == "step.not_retest"
+    queue.advance_time("15d")
+    assert read_code(queue.time_out, run, pause) == "step.closed"
+    assert read_code(run.send, paid, True) == "step.closed"
+    assert run.status() == "running"
+
+
+def test_clock_needs_a_zone_and_never_goes_back(queue: InlineQueue) -> None:
+    start = datetime(2030, 1, 1, tzinfo=UTC)
+    queue.freeze_time(start)
+
+    with pytest.raises(InvalidInput, match="no time zone"):
+        queue.freeze_time(start.replace(tzinfo=None))
+    with pytest.raises(InvalidInput, match="cannot go back"):
+        queue.advance_time(timedelta(seconds=-1))
+    queue.advance_time(timedelta(0))
+
+    assert queue.now == start
+
+
+class Round(BaseModel):
+    number: int = 1
+
+
+@pytest.mark.usefixtures("queue")
+def test_loop_keeps_a_limited_number_of_signals_for_each_step() -> None:
+    loop = Workflow("loop", Round)
+    gate = loop.approval("gate")
+    tick, tock = (loop.receive(name, int, needs=[gate]) for name in ("tick", "tock"))
+
+    @loop.repeat(needs=[tick, tock])
+    def again() -> Round | None: ...
+
+    run = loop.start(Round())
+
+    with patch("runlane_sdk.testing._chains.MAX_UNREAD_VALUES", 2):
+        for step, key in ((tick, "a"), (tick, "b"), (tick, "b"), (tock, "c")):
+            run.send(step, 1, key=key)
+        with pytest.raises(ApiError) as raised:
+            run.send(tick, 1, key="c")
+
+    assert raised.value.code == "step.queue_full"

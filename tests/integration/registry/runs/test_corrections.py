@@ -4,6 +4,8 @@ from uuid import UUID
 
 import pytest
 
+from runlane.db import query
+from runlane.registry.bulk.run_operations import RunAction, select_matches
 from runlane.registry.bulk.run_plans import list_resumed_children
 from runlane.registry.inspection.queries import RunFilter
 from tests.support.registry.shops import call
@@ -52,12 +54,17 @@ async def test_correction_of_a_parent_covers_each_failed_descendant_and_no_compl
 
 async def test_rerun_of_a_parent_is_planned_to_resume_the_failed_descendants_that_nothing_replaces(server):
     async def list_resumed(limit=10):
-        workspace_id = await server.pool.fetchval(
-            "SELECT workspace_id FROM job_histories WHERE id = $1", root
-        )
         async with server.pool.acquire() as conn:
             return await list_resumed_children(conn, workspace_id, RunFilter(workflow="campaign"), limit)
 
+    async def select_for_mails():
+        async with server.pool.acquire() as conn:
+            matches = await select_matches(
+                conn, workspace_id, RunAction.RERUN_FAILED, RunFilter(workflow="mail")
+            )
+            return [row["id"] for row in await query.fetch_records(conn, matches)]
+
+    workspace_id = server.flow.runs.caller.workspace_id
     await server.save("mail", MAIL)
     await server.save("notice", {"jobs": {name: call("mail") for name in "abc"}})
     await server.save("campaign", {"jobs": {"told": call("notice")}})
@@ -70,5 +77,8 @@ async def test_rerun_of_a_parent_is_planned_to_resume_the_failed_descendants_tha
 
     assert await list_resumed() == (failed, 3)
     assert await list_resumed(limit=1) == (failed[:1], 3)
+    assert await select_for_mails() == [root]
     await correct(server, tasks[1].run_id, "mail")
     assert await list_resumed() == ([each for each in failed if each != tasks[1].run_id], 2)
+    await correct(server, root, "mail")
+    assert (await list_resumed(), await select_for_mails()) == (([], 0), [])
