@@ -61,10 +61,11 @@ async def test_deleted_schedule_ends_its_backfill_and_its_runs_count_for_the_nex
 
     new = await harness.create("new", cron=DAILY)
     assert await request(harness, new) == [3, 4]
-    await harness.api.pool.execute(
-        "UPDATE schedule_firings SET outcome = 'missed' WHERE schedule_id = $1", new
-    )
-    assert await request(harness, new) == [3, 4]
+    for outcome in ("missed", "skipped"):
+        await harness.api.pool.execute(
+            "UPDATE schedule_firings SET outcome = $2 WHERE schedule_id = $1", new, outcome
+        )
+        assert await request(harness, new) == [3, 4]
 
     await start_by_hand(harness, scheduled_at="2026-01-03T00:00Z")
     assert await advance(harness, new) == ["skipped", "ran"]

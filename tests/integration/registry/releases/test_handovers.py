@@ -174,3 +174,31 @@ parent.child("ordered", order, keep_completed=True)
     assert refusal["code"] == "run.no_fit"
     assert "cannot be moved" in refusal["detail"]
     assert await shop.pool.fetchval("SELECT count(*) FROM job_histories WHERE closed_at IS NULL") == 3
+
+
+async def test_run_is_not_moved_while_its_own_or_its_childs_task_is_running(shop: Shop, tmp_path) -> None:
+    gate = tmp_path / "gate"
+    source = f"""
+import asyncio, os
+
+order = Workflow("order")
+
+@order.step
+async def pack() -> None:
+    note("pack")
+    while not os.path.exists({str(gate)!r}):
+        await asyncio.sleep(0.05)
+
+parent = Workflow("parent")
+parent.child("ordered", order)
+"""
+    await shop.serve("1", source)
+    run_ids = [await shop.start(name) for name in ("order", "parent")]
+    await until(lambda: len(shop.effects) == 2)
+    await shop.serve("2", source)
+
+    refusals = [(await move(shop, run_id)).get("code") for run_id in run_ids]
+    gate.touch()
+
+    assert refusals == ["run.busy", "run.busy"]
+    assert [await shop.finish(run_id) for run_id in run_ids] == ["completed", "completed"]
