@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
+import psutil
 import pytest
 from structlog.testing import capture_logs
 
@@ -219,10 +220,21 @@ async def test_crash_costs_a_neighbour_no_attempt_and_isolates_its_cause(app: Ap
 
 
 async def test_kill_from_outside_isolates_nothing(app: App) -> None:
-    async with app.worker(slots=1):
+    async with app.worker(slots=1) as executor:
         items = [await app.start("wait") for _ in range(3)]
-        os.kill(app.pids()[0], signal.SIGSTOP)
-        os.kill(app.pids()[0], signal.SIGKILL)
+        process = psutil.Process(app.pids()[0])
+        (shared,) = executor._shared[app.runner.qualify("wait")]._attempts
+
+        async def is_stopped_while_idle() -> bool:
+            """A function that is executing at the moment of a kill looks like its cause."""
+            process.suspend()
+            await until(lambda: process.status() == psutil.STATUS_STOPPED)
+            if is_executing := shared._read_hold()[0] is not None:
+                process.resume()
+            return not is_executing
+
+        await until(is_stopped_while_idle)
+        process.kill()
         await app.runner.wait_for_log("wait", 6)
         app.open()
         assert [await app.outcomes(item) for item in items] == [["released", "done"]] * 3
