@@ -126,7 +126,9 @@ def _use_thread(folder: Path, how: str) -> None:
             case "hashing":  # It releases the lock.
                 hashlib.pbkdf2_hmac("sha256", b"", b"", 1_000_000)
             case "python":
-                for _ in range(100_000):
+                # Each look at the gate restarts the switch interval, so frequent ones starve the others.
+                end = time.monotonic() + 10 * sys.getswitchinterval()
+                while time.monotonic() < end:
                     pass
             case "idle":
                 time.sleep(0.5)
