@@ -46,7 +46,7 @@ COPY migrations migrations
 COPY runlane runlane
 COPY sdk/runlane_sdk sdk/runlane_sdk
 COPY workflows workflows
-# Becomes the local part of the version: 0.4.0+REVISION.
+# Becomes the local part of the version: 0.5.0+REVISION.
 ARG REVISION=dev
 RUN sed -i "s/^version = \"[^\"]*/&+$REVISION/" pyproject.toml \
     && /build/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /dist . \

@@ -7,10 +7,9 @@ from typing import Final
 
 from fastapi import FastAPI
 from fastapi.responses import RedirectResponse
-from fastapi_offline import FastAPIOffline
 from starlette.routing import Route
 
-from api import openapi, problems
+from api import openapi, problems, reference
 from api.advisories.routes import router as advisories
 from api.authentication import OPENAPI_PATH, AuthenticationMiddleware
 from api.blackouts.routes import router as blackouts
@@ -104,14 +103,12 @@ def create_app(settings: Settings, *, owns_telemetry: bool = True) -> FastAPI:
 
     Pass `owns_telemetry=False` in a process that already exports its metrics and traces.
     """
-    app = FastAPIOffline(
+    app = FastAPI(
         title="Runlane",
         version=version("runlane"),
         description=openapi.DESCRIPTION,
         lifespan=lifespan(settings, owns_telemetry=owns_telemetry),
-        static_url="/docs/static",
-        swagger_ui_parameters={"docExpansion": "none", "validatorUrl": None},
-        redoc_url=None,
+        docs=None,
         openapi_url=OPENAPI_PATH,
         # Return 404 for a trailing slash, because clients may drop the body on a redirect.
         redirect_slashes=False,
@@ -132,6 +129,7 @@ def create_app(settings: Settings, *, owns_telemetry: bool = True) -> FastAPI:
     for path in ("/", names.CONSOLE_PATH):
         app.add_route(path, lambda _: RedirectResponse(f"{names.CONSOLE_PATH}/"), include_in_schema=False)
     openapi.install(app)
+    reference.install(app)
     return app
 
 

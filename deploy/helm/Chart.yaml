@@ -1,5 +1,5 @@
 apiVersion: v2
 name: runlane
 description: Runlane's processes, for existing PostgreSQL, Redis, S3 and Temporal servers.
-version: 0.4.0
-appVersion: 0.4.0
+version: 0.5.0
+appVersion: 0.5.0

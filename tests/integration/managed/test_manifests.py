@@ -395,7 +395,7 @@ def test_every_secret_is_mounted_but_scan_workers_get_only_their_own(pods: dict[
 def test_scan_pods_have_their_own_image_nodes_and_environment(pods: dict[str, Any]) -> None:
     for name, pod in pods.items():
         [container], is_scan = pod["containers"], name == "scan"
-        assert container["image"] == f"r.test/a/runlane{'-scanner' * is_scan}:0.4.0"
+        assert container["image"] == f"r.test/a/runlane{'-scanner' * is_scan}:0.5.0"
         assert pod["nodeSelector"] == ({"pool": "scan"} if is_scan else {"trusted": "yes"})
         assert ("tolerations" in pod) == ("envFrom" in container) == (not is_scan)
         assert pod["securityContext"]["runAsNonRoot"]
