@@ -11,6 +11,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
+
 from tests.support.paths import ROOT
 
 README: Final = ROOT / "benchmarks" / "README.md"
@@ -37,13 +39,20 @@ def describe_commit(repository: Path) -> str:
         return "unknown"
 
 
+def _describe_machine() -> str:
+    [processor, *_] = re.findall(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text()) or [
+        host.machine()
+    ]
+    return f"{processor}, {psutil.virtual_memory().total / 2**30:.0f} GiB"
+
+
 def save(name: str, results: Document, *, is_complete: bool) -> None:
     """Write results with their origin. Those of a complete benchmark replace the recorded ones."""
     origin = {
         "date": datetime.now(UTC).date().isoformat(),
         "commit": describe_commit(ROOT),
         "cores": os.cpu_count(),
-        "machine": host.machine(),
+        "machine": _describe_machine(),
         "python": host.python_version(),
     }
     for path in [LATEST, RECORDED / f"{name}.json"] if is_complete else [LATEST]:
@@ -59,8 +68,10 @@ def load(name: str) -> Document | None:
 
 
 def describe_origin(document: Document) -> str:
-    return "Measured on {date} at commit `{commit}`, on {cores} {machine} cores with Python {python}.".format(
-        **document["origin"]
+    return (
+        "Measured on {date} at commit `{commit}`, on {cores} cores ({machine}) with Python {python}.".format(
+            **document["origin"]
+        )
     )
 
 
