@@ -112,7 +112,7 @@ async def _release_check(session: Session) -> list[Bound]:
 
 async def _run_pages(session: Session) -> list[Bound]:
     await asyncio.gather(*map(session.platform.stack.stop_process, PROCESSES))
-    return await run_pages.measure(session.platform, session.options.baseline)
+    return await run_pages.measure(session.platform)
 
 
 PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
@@ -173,7 +173,6 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--jobs", type=int, default=large.JOBS, help="jobs of the large run")
     parser.add_argument("--records", type=int, default=merges.RECORDS, help="records of each merge")
     parser.add_argument("--runs", type=int, nargs="+", default=[waiting_runs.RUNS], help="waiting runs")
-    parser.add_argument("--baseline", default=run_pages.BASELINE, help="the commit that run-pages compares")
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the sizes of the scaling curves")
     options = parser.parse_args()
     if len(options.only) > 1 and not set(options.only) <= set(DEFAULT_PARTS):

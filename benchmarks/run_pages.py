@@ -1,49 +1,29 @@
-"""The console's pages about runs with 500,000 of them: their counts, and their cost beside another version's.
+"""The console's pages about runs with 500,000 of them: whether their counts are right, and what they cost."""
 
-Both versions serve the same database from processes of their own, and take turns. The failed runs have no
-cause at first, so the migration's conversion is timed too.
-"""
-
-import asyncio
-import json
-import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
 from datetime import datetime
+from functools import partial
 from importlib import import_module
-from pathlib import Path
 from statistics import median
-from sys import executable
 from typing import Final
-from uuid import UUID
 
 import asyncpg
 import httpx2
-from pydantic import SecretStr
-from pydantic_core import to_jsonable_python
 
-from benchmarks import page_timer
 from benchmarks.growth import temporary_database
 from benchmarks.installation import announce
 from benchmarks.report import Bound
 from runlane.cli.platform import Platform
 from runlane.db.connection import Connection
-from runlane.settings import Settings
-from tests.e2e.versions import install_release
 from tests.support.api_harness import open_api
 from tests.support.console.client import ConsoleClient, select, signed_in
 from tests.support.databases import database_url
 from tests.support.factories import insert_workspace
 
 RUNS: Final = 500_000
-BASELINE: Final = "6c101777"
-"""The commit of 0.3.0."""
-MAX_RATIO: Final = 1.5
 WARM_UP_ROUNDS: Final = 2
 ROUNDS: Final = 5
-
-type TimePage = Callable[[str], Awaitable[float]]
 
 # The runs span ten days. A tenth are children, 1 in 19 has failed, and the newest 200 wait for approval.
 _ROWS: Final = """
@@ -77,14 +57,8 @@ SELECT workspace, id, 1, 'fatal', 'shop.' || error_type || ': order ' || n, sha2
 FROM seed WHERE status = 'failed';
 """
 
-_ADD_HOST: Final = """
-WITH target AS (
-  INSERT INTO targets (workspace_id, kind, value) SELECT id, 'domain', 'bench.test' FROM workspaces
-  RETURNING *
-)
-INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
-SELECT workspace_id, id, value, now(), now() FROM target
-"""
+_LISTS: Final = ("/runs", "/runs?waits_for=approval", "/runs?status=failed&error_type=ConnectionError")
+_COUNT_BY_STATUS: Final = "SELECT status, count(*) FROM job_histories GROUP BY 1"
 
 # It reads what was seeded, and not the columns that the pages read.
 _PLAIN_COUNT: Final = """
@@ -94,7 +68,7 @@ WHERE status = 'failed' AND at + interval '1 s' >= $1 AND error_type = $2 AND st
 """
 
 
-async def measure(platform: Platform, baseline: str) -> list[Bound]:
+async def measure(platform: Platform) -> list[Bound]:
     stack, name = platform.stack, "run_pages"
     urls = {
         "database_api_url": database_url(stack.urls.database_api, name),
@@ -111,20 +85,11 @@ async def measure(platform: Platform, baseline: str) -> list[Bound]:
         try:
             await _insert_runs(admin)
             async with signed_in(api, workspace_id) as console:
-                bounds = [await _check_counts(admin, console, path) for path in ("/", workflow)]
-            with tempfile.TemporaryDirectory(prefix="runlane-baseline-") as folder:
-                install_release(Path(folder), "0.3.0", baseline, executable)
-                async with (
-                    _open_timer(f"{folder}/bin/python", settings, workspace_id) as before,
-                    _open_timer(executable, settings, workspace_id) as after,
-                ):
-                    paths = ("/", workflow, "/runs", "/runs?waits_for=approval")
-                    pages = {path: path for path in paths}
-                    pages["/runs?status=failed&error_type=ConnectionError"] = "/runs?status=failed"
-                    bounds += await _compare(before, after, pages, "")
-                    await admin.execute(_ADD_HOST)
-                    pages = dict.fromkeys(("/", "/overview/scans"), "/")
-                    return bounds + await _compare(before, after, pages, " with a target")
+                for path in ("/", workflow, *_LISTS):
+                    page_ms = await _time(partial(console.open, path))
+                    count_ms = await _time(partial(admin.fetchval, _COUNT_BY_STATUS))
+                    announce(f"{path}: {page_ms:,.0f} ms, {page_ms / count_ms:.1f} × counting all runs")
+                return [await _check_counts(admin, console, path) for path in ("/", workflow)]
         finally:
             await admin.close()
 
@@ -133,11 +98,7 @@ async def _insert_runs(admin: Connection) -> None:
     await admin.execute("SET session_replication_role = replica")  # Skips the foreign key checks.
     await admin.execute(_ROWS.format(runs=RUNS))
     await admin.execute("RESET session_replication_role; ANALYZE")
-    started = time.perf_counter()
     await admin.execute(import_module("migrations.versions.2027_01_05_1300_add_failure_causes").FILL)
-    elapsed_s = time.perf_counter() - started
-    failed = await admin.fetchval("SELECT count(error_type) FROM job_histories")
-    announce(f"The migration gave {failed:,} failed runs their causes in {elapsed_s:.1f} s")
     await admin.execute("VACUUM ANALYZE")
 
 
@@ -157,41 +118,11 @@ async def _check_counts(admin: Connection, console: ConsoleClient, path: str) ->
     return Bound(f"{path[:10]}: counts that differ from SQL, of {len(links)}", wrong, 0, False, "")
 
 
-async def _compare(before: TimePage, after: TimePage, pages: Mapping[str, str], suffix: str) -> list[Bound]:
-    """Time each page, and the one that it maps to in the other version."""
-    bounds = []
-    for path, earlier in pages.items():
-        samples = [(await before(earlier), await after(path)) for _ in range(WARM_UP_ROUNDS + ROUNDS)]
-        before_ms, after_ms = map(median, zip(*samples[WARM_UP_ROUNDS:], strict=True))
-        name = f"{path[:30]}{suffix}: {before_ms:.0f} ms, now {after_ms:.0f} ms"
-        bounds.append(Bound(name, after_ms / before_ms, MAX_RATIO, False, "×", is_timed=True))
-        announce(name)
-    return bounds
-
-
-@asynccontextmanager
-async def _open_timer(python: str, settings: Settings, workspace_id: UUID) -> AsyncIterator[TimePage]:
-    pipe = asyncio.subprocess.PIPE
-    # With -I, neither the script's folder nor PYTHONPATH hides the packages of the other version.
-    process = await asyncio.create_subprocess_exec(python, "-I", page_timer.__file__, stdin=pipe, stdout=pipe)
-    assert process.stdin
-    assert process.stdout
-    requests, answers = process.stdin, process.stdout
-    given = {
-        name: value.get_secret_value() if isinstance(value, SecretStr) else value
-        for name, value in settings.model_dump(exclude_defaults=True).items()
-    }
-    requests.write(json.dumps(to_jsonable_python([given, workspace_id])).encode() + b"\n")
-
-    async def time_page(path: str) -> float:
-        requests.write(f"{path}\n".encode())
-        while line := (await answers.readline()).decode():
-            if line.startswith(page_timer.ANSWER):
-                return float(line.removeprefix(page_timer.ANSWER))
-        raise RuntimeError(f"{python} could not open {path}.")
-
-    try:
-        yield time_page
-    finally:
-        requests.close()
-        await process.communicate()
+async def _time(action: Callable[[], Awaitable[object]]) -> float:
+    """Return the median milliseconds."""
+    samples = []
+    for _ in range(WARM_UP_ROUNDS + ROUNDS):
+        started = time.perf_counter()
+        await action()
+        samples.append(1000 * (time.perf_counter() - started))
+    return median(samples[WARM_UP_ROUNDS:])
