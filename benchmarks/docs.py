@@ -47,6 +47,19 @@ def _lists(document: Document) -> str:
     return f"{bounds_table(bounds)}\n\n{describe_origin(document)}"
 
 
+def _chaos_headline(document: Document) -> str:
+    problems = document["problems"]
+    verdict = f"The checks found {problems} problems." if problems else "No job was lost or recorded twice."
+    return (
+        f"In `make chaos`, workers and servers were killed, stopped or frozen {document['injections']} times "
+        f"during {document['runs']} runs with {document['jobs']:,} jobs. {verdict}"
+    )
+
+
+def _chaos(document: Document) -> str:
+    return f"{_chaos_headline(document)} The seed was {document['seed']}.\n\n{describe_origin(document)}"
+
+
 def _workflows(document: Document) -> str:
     return steady.headline(document, publishing.load("steady"))
 
@@ -69,6 +82,8 @@ _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
     Section(README, "idle"): ("bench", _idle),
     Section(README, "growth"): ("bench", _growth),
     Section(README, "lists"): ("bench", _lists),
+    Section(ROOT / "README.md", "chaos"): ("chaos", _chaos_headline),
+    Section(README, "chaos"): ("chaos", _chaos),
     Section(SIZING_PAGES / "jobs.md", "scaling"): ("scaling", scaling.tables),
 }
 """The name of the results that each section shows, and the function that formats them."""

@@ -19,7 +19,7 @@ README: Final = ROOT / "benchmarks" / "README.md"
 RECORDED: Final = ROOT / "benchmarks" / "results"
 LATEST: Final = Path("bench-results.json")
 """The results of the latest benchmark, whether or not it was complete. Git ignores this file."""
-_OUTPUTS: Final = ("benchmarks/results", "benchmarks/*.ndjson", "*README.md", "docs")
+_OUTPUTS: Final = ("benchmarks/results", "*README.md", "docs")
 """The tracked paths that benchmarks and chaos runs write to."""
 
 Document = Mapping[str, Any]

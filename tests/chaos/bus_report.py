@@ -1,29 +1,13 @@
-"""The report and ledger entry of a bus chaos run."""
+"""The report of a bus chaos run."""
 
 from typing import Final
 
-from tests.chaos import ledger
 from tests.chaos.bus_run import BusOutcome, BusPlan
 
 INJECTIONS: Final = 60
 EVENTS: Final = 100_000
 LIMIT_S: Final = 900.0
 """The time limit for a run of the default size."""
-
-
-def record(plan: BusPlan, outcome: BusOutcome) -> None:
-    counted = ("events", "undone", "outbox", "notifications", "deliveries", "repeats", "runs", "epochs")
-    entry: dict[str, object] = {
-        "seed": plan.seed,
-        "injections": outcome.injections.total(),
-        "by": dict(sorted(outcome.injections.items())),
-        **{name: getattr(outcome, name) for name in counted},
-        "checks": outcome.checks,
-        "seconds": round(outcome.seconds),
-        "bound_s": round(bound_s(plan)),
-        "problems": len(outcome.problems),
-    }
-    ledger.append(ledger.BUS, entry)
 
 
 def bound_s(plan: BusPlan) -> float:
