@@ -2,6 +2,7 @@
 
 from typing import Final
 
+import fastapi_offline
 from fastapi import FastAPI
 from fastapi.responses import HTMLResponse
 from fastapi.staticfiles import StaticFiles
@@ -26,5 +27,5 @@ SwaggerUIBundle({{
 
 
 def install(app: FastAPI) -> None:
-    app.mount("/docs/static", StaticFiles(packages=[("fastapi_offline", "static")]))
+    app.mount("/docs/static", StaticFiles(packages=[(fastapi_offline.__name__, "static")]))
     app.add_route("/docs", lambda _: HTMLResponse(_PAGE), include_in_schema=False)

@@ -345,3 +345,20 @@ async def test_no_text_of_a_table_is_cut_off(tab: Tab, ids: dict[str, str]) -> N
     for path in ("/keys", "/projects", "/runs", "/exposure", f"/targets/{ids['target_id']}", "/work-items"):
         await tab.open(path)
         assert await tab.page.evaluate(find_cut) == [], path
+
+
+async def test_api_reference_sends_a_request_with_a_key(tab: Tab, caller: Caller) -> None:
+    page = tab.page
+    await caller.http.post("/v1/targets", json={"value": "127.0.0.9"})
+    await page.goto(f"{tab.origin}/docs")
+    await page.get_by_role("button", name="Authorize").first.click()
+    await page.locator(".modal-ux input").fill(caller.http.headers["Authorization"].removeprefix("Bearer "))
+    await page.locator(".modal-ux button[type=submit]").click()
+    await page.locator(".modal-ux .btn-done").click()
+
+    await page.locator("#operations-tag-targets").click()
+    await page.locator(".opblock-get [data-path='/v1/targets']").click()
+    await page.get_by_role("button", name="Try it out").click()
+    await page.get_by_role("button", name="Execute").click()
+
+    await expect(page.locator(".live-responses-table")).to_contain_text("127.0.0.9")
